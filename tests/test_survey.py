@@ -22,7 +22,7 @@ from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.site.description import read_site_scenario
+from drlctl.site.site_config import read_site_scenario
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.conftest import RunHere, run_here  # noqa: F401
 from tests.experiments.studies.video.camera import draw_frames, write_detector

@@ -159,15 +159,15 @@ class Network:
 class Site:
     """A site on a network, with its controller on the edge's host.  `work` keeps the machines' folders and logs."""
 
-    def __init__(self, network: Network, work: Path, model_dir: Path, description: str) -> None:
+    def __init__(self, network: Network, work: Path, model_dir: Path, site_config: str) -> None:
         self.network = network
         self.work = work
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.folder = work / "controller"
         if not has_members(self.folder):
-            (work / "my.toml").write_text(description)
+            (work / "my.toml").write_text(site_config)
             prepare_site(self.folder, f"tcp://{network.everywhere}:{PORTS['controller']}", "localhost:0", [network.ip(*PLACES["edge"])])
-            publish(self.folder, [model_dir], description=load_scenario(work / "my.toml"))
+            publish(self.folder, [model_dir], site_config=load_scenario(work / "my.toml"))
 
     def keys(self, user: str) -> Path:
         return self.work / user / "keys"

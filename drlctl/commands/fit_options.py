@@ -53,7 +53,7 @@ AFTER_THE_JOB = frozenset({"build", "release", "canary", "site"})
 ON_MACHINES = frozenset({"site", "client"})
 """Options that choose the devices of a site."""
 NOT_ON_A_SITE = ("topology", "fit.name", "fit.root", "fit.data.num_clients", "fit.data.partition", "fit.data.alpha", "fit.data.source")
-"""Keys that a site's machines determine.  The description of `drlctl up` may still have them, for the job that it starts itself."""
+"""Keys that a site's machines determine.  The configuration of `drlctl up` may still have them, for the job that it starts itself."""
 NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_stay", "fit.stragglers", "fit.air")
 """Keys that differ between the jobs of `drlctl study fit`."""
 
@@ -116,21 +116,21 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """
     from msgspec.structs import replace
 
-    from drlctl.site.description import read_fit_settings, read_site_scenario
+    from drlctl.site.site_config import read_fit_settings, read_site_scenario
     from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 
     refuse_beside("--set", "the machines of a site have their own places and data", find_keys_below(settings, NOT_ON_A_SITE))
-    description = read_site_scenario(site)
+    site_config = read_site_scenario(site)
     site_settings = read_fit_settings(site)
     usable = [setting for setting in site_settings if not find_keys_below([setting], NOT_ON_A_SITE)]
     explicit = [*usable, *settings]
-    defaults = [f"fit.model={json.dumps(description.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *make_model_defaults(explicit)]
+    defaults = [f"fit.model={json.dumps(site_config.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *make_model_defaults(explicit)]
     scenario = load_job_scenario("local", [*defaults, *explicit, "fit.data.partition=own"])
     job = hand_tau_to_policy(site, scenario.fit, _list_keys(explicit))
 
     # The name of the data is put in directly.  As a setting, it could be taken for a folder of this host.
     if not data and find_keys_below(site_settings, ["fit.data.source"]):
-        data = description.fit.data.source
+        data = site_config.fit.data.source
     return scenario.replace_fit(replace(job, data=replace(job.data, source=data or job.model)))
 
 

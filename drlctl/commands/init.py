@@ -165,10 +165,10 @@ def command(
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone and can save them."""
     from drlctl.operate.founding import format_page_address, issue_token
-    from drlctl.site.description import read_site_scenario
     from drlctl.site.folder import NODE_NAME, describe_disk
     from drlctl.site.machine import read_machine
     from drlctl.site.members import read_members
+    from drlctl.site.site_config import read_site_scenario
 
     members = read_members(folder)
     print_text(f"The site runs, {how}. Its state is in {folder}")

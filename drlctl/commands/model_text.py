@@ -48,7 +48,7 @@ def print_compressed(built: Built, wide: bool) -> None:
 def print_added(built: Built, wide: bool) -> None:
     """Print a network that was added, and the next command."""
     _print_heading(built)
-    _print_description(built, wide)
+    _print_site_config(built, wide)
     _print_variants(built, wide)
     print_text()
     print_text("difference: the largest deviation of any output value from the original model, at any partition point")
@@ -61,7 +61,7 @@ def print_added(built: Built, wide: bool) -> None:
         print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
 
 
-def _print_description(built: Built, wide: bool) -> None:
+def _print_site_config(built: Built, wide: bool) -> None:
     """Print the inputs and outputs of a user's network, and its settings."""
     for side, types in (("input ", built.inputs), ("output", built.outputs)):
         for own in types:
@@ -195,7 +195,7 @@ def print_entry(entry: Entry, wide: bool) -> None:
     print_text(f"built     {entry.directory}")
     print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
     built = report(Path(entry.directory or ""))
-    _print_description(built, wide)
+    _print_site_config(built, wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
         _show_variant(name, variant, built.variants[name].accuracy, entry.manifest, wide)

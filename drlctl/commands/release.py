@@ -82,9 +82,9 @@ def command(
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
-    from drlctl.site.description import read_description, rename_old_keys
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
+    from drlctl.site.site_config import read_site_config, rename_old_keys
     from drlctl.workflows.modelling.building import resolve_models
 
     settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
@@ -99,7 +99,7 @@ def command(
     site = site or find_site_dir()
     read_site_key(site)
     if describe:
-        typer.echo(rename_old_keys(read_description(site)), nl=False)
+        typer.echo(rename_old_keys(read_site_config(site)), nl=False)
         return
     if not has_change:
         print_releases(site, as_json)
@@ -120,7 +120,7 @@ def command(
         policies,
         "trial" if canary else "direct",
         remove or (),
-        description=change.scenario,
+        site_config=change.scenario,
         settings=change.settings,
         policy_specs=policy_specs,
         tell=note,

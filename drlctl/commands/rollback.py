@@ -24,10 +24,10 @@ def command(
     Run it on the controller's host.  During a rollout or after a failed one, it abandons the new release.
     Each further call goes back one more release, up to five.
     """
-    from drlctl.site.description import list_changes, read_description
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members
     from drlctl.site.releases import order_rollback
+    from drlctl.site.site_config import list_changes, read_site_config
 
     site = site or find_site_dir()
     if to_backup:
@@ -37,7 +37,7 @@ def command(
         if as_json:
             print_json({"machines": names})
         return
-    before = read_description(site)
+    before = read_site_config(site)
     release, order = order_rollback(site)
-    note(f"back to release {release.number}: {release.label}", *list_changes(before, release.description).values())
+    note(f"back to release {release.number}: {release.label}", *list_changes(before, release.site_config).values())
     follow_order(site, order, wait, as_json)

@@ -18,8 +18,8 @@ from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Ended, Outcome, ReleaseRef
-from drlctl.site.description import parse_description
 from drlctl.site.releases import RolloutMode
+from drlctl.site.site_config import parse_site_config
 
 NO_REQUESTS_S = 5.0
 """After this time without a request from a device, a canary reports that it is waiting for that device."""
@@ -32,7 +32,7 @@ class LoadedRelease:
 
     def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
         self.release, self.file = stored
-        self.scenario = parse_description(self.release.description)
+        self.scenario = parse_site_config(self.release.site_config)
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 

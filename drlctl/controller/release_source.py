@@ -16,9 +16,9 @@ from drlctl.controller.candidate import LoadedRelease
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.site.description import read_limits
 from drlctl.site.folder import occupy
 from drlctl.site.releases import ReleaseFolder, RolloutState
+from drlctl.site.site_config import read_limits
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class ReleaseSource:
         """The limits of the last order, for Rollouts.  They need only the release's signed document.  Empty if that is unreadable."""
         try:
             stored = self.folder.read(self.folder.read_last_order().number or self.first.release.number, Keyring(self._keys).read_signers())
-            return msgspec.json.encode(read_limits(stored.release.description))
+            return msgspec.json.encode(read_limits(stored.release.site_config))
         except DrlctlError as exc:
             log.warning("the nodes keep their limits: %s", exc)
             return b""

@@ -18,7 +18,7 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.http_server.server import parse_host_port
 from drlctl.operate.joined_node import make_node_config
-from drlctl.operate.publishing import change_description, publish
+from drlctl.operate.publishing import change_site_config, publish
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
 from drlctl.runtime.host.progress import Progress
@@ -29,22 +29,22 @@ from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.transport.sockets import check_listen, format_tcp_address, from_this_host, is_wildcard, parse_host, parse_port
-from drlctl.site.description import (
-    LABORATORY_KEYS,
-    check_no_files,
-    format_description,
-    list_changes,
-    list_fit_settings,
-    list_values,
-    name_models,
-    parse_description,
-    read_description,
-    select_keys,
-)
 from drlctl.site.folder import NODE_NAME, is_served
 from drlctl.site.machine import Machine, NodeOptions, check_host, ensure_own_key, make_wildcard_address, read_machine, save_machine
 from drlctl.site.members import MEMBERS_NAME, Invitation, Members, edit_members, has_members, read_members
 from drlctl.site.releases import ReleaseFolder
+from drlctl.site.site_config import (
+    LABORATORY_KEYS,
+    check_no_files,
+    format_site_config,
+    list_changes,
+    list_fit_settings,
+    list_values,
+    name_models,
+    parse_site_config,
+    read_site_config,
+    select_keys,
+)
 from drlctl.site.tokens import Token, encode_token
 
 CONTROLLER_PORT, PAGE_PORT = 7003, 7103
@@ -64,7 +64,7 @@ def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
         models = [other for other in arguments if other != name]
         if name.endswith(".toml"):
             scenario = load_scenario(name)
-            check_no_files("", format_description(scenario))
+            check_no_files("", format_site_config(scenario))
             return Change(models, scenario, [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings])
         if name in list_shipped_scenarios() and (scenario := load_scenario(name)).model != name:
             return Change(models, scenario, list(settings))
@@ -76,12 +76,12 @@ def plan_release(
 ) -> Callable[[], object] | None:
     """Check what `init` was given before it writes anything.  Returns the call that publishes it; None if nothing changes.
 
-    A scenario never replaces the description of a site that exists, because a container repeats its first command at each start.
+    A scenario never replaces the configuration of a site that exists, because a container repeats its first command at each start.
     Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
     """
-    before = read_description(folder)
+    before = read_site_config(folder)
     if before:  # the site exists, so only the settings of --set may change it
-        released = parse_description(before).models
+        released = parse_site_config(before).models
         if bundle is not None or not set(released) >= set(change.models):
             raise InvalidInput(
                 f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes its models and its policy"
@@ -89,22 +89,22 @@ def plan_release(
         if change.models:
             tell("the site exists, and keeps its versions of the models; `drlctl release MODEL` rolls out a new one")
         if change.scenario is not None:
-            given = name_models(change_description("", change.scenario, change.settings), released)
+            given = name_models(change_site_config("", change.scenario, change.settings), released)
             if differing := list_values(given).items() - list_values(before).items():
                 raise InvalidInput(
                     f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its configuration"
                 )
-        elif list_changes(before, change_description(before, None, change.settings)):
+        elif list_changes(before, change_site_config(before, None, change.settings)):
             return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
         return None
-    if keys := select_keys(list_values(change_description("", change.scenario, change.settings)), LABORATORY_KEYS):
+    if keys := select_keys(list_values(change_site_config("", change.scenario, change.settings)), LABORATORY_KEYS):
         tell(f"a site has its real requests, machines and data, so only experiments with its configuration read {', '.join(keys)}")
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
     if not models:
         raise InvalidInput("a new site needs a model: give an ONNX file, hf://OWNER/NAME, or one of `drlctl models list`")
     model_dirs = [ensure_trained_model(name, progress) for name in models]
-    return partial(publish, folder, model_dirs, policies, description=change.scenario, settings=change.settings, tell=tell)
+    return partial(publish, folder, model_dirs, policies, site_config=change.scenario, settings=change.settings, tell=tell)
 
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:

@@ -1,11 +1,11 @@
 """The node of a machine that has joined a site: its configuration, and its process.
 
 The configuration has three sources.  The machine's options are those of `drlctl join`.  Its membership comes from the controller, and has
-its name, its tier and the servers above it, towards the cloud.  The site's description is a scenario as text, and comes with each release.
+its name, its tier and the servers above it, towards the cloud.  The site's configuration is a scenario as text, and comes with each release.
 
 `drlctl join` calls `run_machine`, which takes these steps:
     1. A Follower begins to fetch the membership, and keeps it up to date.
-    2. The node starts with the settings of an empty description, and loads its first release.
+    2. The node starts with the settings of an empty configuration, and loads its first release.
     3. If that release gives other settings, the node raises OtherConfiguration.  `run_node` then makes it anew, in the same process.
     4. If a later release or membership changes the settings, the node finishes its requests, and the whole process starts again.
     5. On SIGTERM the node finishes its requests.  An ephemeral machine then leaves the site.
@@ -41,10 +41,10 @@ from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
 from drlctl.runtime.transport.sockets import is_local, parse_port
-from drlctl.site.description import parse_description, read_limits
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine, leave_site
+from drlctl.site.site_config import parse_site_config, read_limits
 
 if TYPE_CHECKING:
     from drlctl.monitoring.http_status import PagesConfig
@@ -54,13 +54,13 @@ DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "c
 """The keys of a topology that no server reads."""
 
 
-def make_node_config(folder: Path, machine: Machine, description: str = "") -> NodeConfig:
-    """The configuration of a machine's node, with the site's description.  Raises InvalidConfig.
+def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> NodeConfig:
+    """The configuration of a machine's node, with the site's configuration.  Raises InvalidConfig.
 
     Its servers and the address of its controller may change while it runs.
     A node gets only the settings that it reads, so it does not start again when others change.
     """
-    scenario = parse_description(description)
+    scenario = parse_site_config(site_config)
     membership = machine.membership
     options = machine.options
     if membership.tier not in TIERS:
@@ -103,7 +103,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         edges_in_keyring=reaches_all,
         has_free_reports=bool(options.controls),
         ledger=str(folder / "ledger.json"),
-        # A device measures its power only if the description has the default one, and does not emulate the device.
+        # A device measures its power only if the configuration has the default one, and does not emulate the device.
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
@@ -153,9 +153,9 @@ class SiteConfigurator:
         """The condition of the machine."""
         return self._member.condition
 
-    def fits(self, description: str) -> bool:
-        """Whether this description gives the node its present configuration.  Raises DrlctlError if the node could not start with it."""
-        config = make_node_config(self._folder, self._machine, description)
+    def fits(self, site_config: str) -> bool:
+        """Whether this configuration gives the node its present configuration.  Raises DrlctlError if the node could not start with it."""
+        config = make_node_config(self._folder, self._machine, site_config)
         if config.discover or config.announce:
             require("mdns")
         if config.traces_url:
@@ -198,7 +198,7 @@ class SiteConfigurator:
             try:
                 return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
             except OtherConfiguration as other:
-                self.config = make_node_config(self._folder, self._machine, other.release.description)
+                self.config = make_node_config(self._folder, self._machine, other.release.site_config)
                 self.number = other.release.number
 
     def _serve(self, config: NodeConfig) -> int:

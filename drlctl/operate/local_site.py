@@ -66,7 +66,7 @@ def launch_site(
     logs: Path | None = None,
     profile: Profile | None = None,
 ) -> RunningNodes:
-    """Start a new site whose description is the scenario.  The controller is among the result's `processes`.
+    """Start a new site whose configuration is the scenario.  The controller is among the result's `processes`.
 
     `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
     `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
@@ -84,7 +84,7 @@ def launch_site(
         with edit_members(folder) as members:
             members.has_open_pages = True
         policy_specs = dict.fromkeys(scenario.models, identify_code(policy_spec))
-        publish(folder, ensure_emulated_models(scenario, profile), policies, description=scenario, policy_specs=policy_specs, tell=note)
+        publish(folder, ensure_emulated_models(scenario, profile), policies, site_config=scenario, policy_specs=policy_specs, tell=note)
         nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 
         options = _allow_scenario(scenario, policy_spec)

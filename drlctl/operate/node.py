@@ -36,7 +36,7 @@ def serve(
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
 
     `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_frontend`: serves the pages, and requests too.
-    `configurator`: on a site, it makes the node's configuration from the description in each release.
+    `configurator`: on a site, it makes the node's configuration from the configuration in each release.
     """
     fallback = _make_fallback(config)
     policies = None

@@ -1,7 +1,7 @@
-"""The one way to make a release.  The models, policies, description and moves that the owner does not change carry over.
+"""The one way to make a release.  The models, policies, configuration and moves that the owner does not change carry over.
 
 `publish` takes these steps under the lock of the site's releases:
-    1. find the release to build on, and apply the owner's changes to the description
+    1. find the release to build on, and apply the owner's changes to the configuration
     2. choose whether the release has a canary
     3. copy the new models, and measure what their cuts reveal if a privacy limit needs that
     4. choose a policy for each model
@@ -26,7 +26,7 @@ from drlctl.agents.own_policies import find_factory, find_rule
 from drlctl.envs.scenario import Scenario
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.named_policies import NamedPolicy
-from drlctl.policy.pretrained import follow_description, follow_prices, make_general_policy, measure_reference
+from drlctl.policy.pretrained import follow_prices, follow_site_config, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
@@ -34,19 +34,19 @@ from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.site.description import (
+from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
+from drlctl.site.site_config import (
     apply_settings,
     check_change,
     drop_unreadable_keys,
-    format_description,
+    format_site_config,
     list_changes,
     list_values,
     name_models,
-    parse_description,
-    read_description,
+    parse_site_config,
+    read_site_config,
     select_keys,
 )
-from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ POLICY_KEYS = (
     "topology.uplink*",
     "topology.wan*",
 )
-"""Patterns of the description's keys from which policies are made.  If one changes, the released policies are adapted."""
+"""Patterns of the configuration's keys from which policies are made.  If one changes, the released policies are adapted."""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "load_factors", "model", "other_models")
 """Patterns of the keys that a canary can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
 IDLE_BYTES_PER_S = 90
@@ -78,7 +78,7 @@ def publish(
     mode: RolloutMode = "trial",
     removed: Sequence[str] = (),
     *,
-    description: Scenario | None = None,
+    site_config: Scenario | None = None,
     settings: Sequence[str] = (),
     policy_specs: Mapping[str, str] | None = None,
     move: ReleasedMove | None = None,
@@ -86,9 +86,9 @@ def publish(
 ) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
 
-    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
+    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `site_config` replaces the site's, and
     `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
-    and description.  `policy_specs` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
+    and configuration.  `policy_specs` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
     """
@@ -96,25 +96,25 @@ def publish(
     folder = ReleaseFolder(site)
     with folder.hold_lock():
         base = _find_base(folder, tell, may_replace=move is None)
-        before = read_description(site)
-        text = change_description(before, description, settings)
+        before = read_site_config(site)
+        text = change_site_config(before, site_config, settings)
         mode = _choose_mode(folder, list_changes(before, text), mode, has_more=bool(model_dirs or policies or policy_specs))
-        if description is None:
+        if site_config is None:
             text = _adopt_training(text, policies)
         models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
         signatures = {one.model: _describe_signature(folder, one) for one in base.models}
         for model in models:
             if (old := signatures.get(model.model)) and old != (new := _describe_signature(folder, model)):
                 tell(f"warning: the signature of {model.model} changes from {old} to {new}; update the clients that use tensors")
-        if before and description is not None:
-            _check_models(description, [one.model for one in models])
-        models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
-        draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
-        _check_speeds(parse_description(text).topology, folder.manifest(models[0]).full_reference_s)
+        if before and site_config is not None:
+            _check_models(site_config, [one.model for one in models])
+        models = tuple(_ensure_privacy(folder, model, base, parse_site_config(text), tell) for model in models)
+        draft = replace(base, models=models, site_config=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
+        _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
         chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell)
         release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
         if before:
-            for line in list_changes(before, release.description).values():
+            for line in list_changes(before, release.site_config).values():
                 tell(line)
         return release, folder.order(release.number, mode)
 
@@ -132,19 +132,19 @@ def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> d
     elif policy_spec == target and ":" not in target and target not in TUNED_NAMES:
         find_factory(target)  # only to raise for an unknown name
     models = [load_manifest(model_dir).model for model_dir in model_dirs]
-    return dict.fromkeys(models or parse_description(read_description(site)).models, policy_spec)
+    return dict.fromkeys(models or parse_site_config(read_site_config(site)).models, policy_spec)
 
 
-def change_description(before: str, description: Scenario | None, settings: Sequence[str]) -> str:
-    """The text of a description after the owner's change.  `before` is empty for a new site.  Raises InvalidConfig."""
+def change_site_config(before: str, site_config: Scenario | None, settings: Sequence[str]) -> str:
+    """The text of a configuration after the owner's change.  `before` is empty for a new site.  Raises InvalidConfig."""
     if any(setting.strip().startswith(("model", "other_models")) for setting in settings):
         raise InvalidConfig(f"--set cannot change a site's models; {HOW_TO_CHANGE_MODELS}")
-    given = before if description is None else format_description(description)
+    given = before if site_config is None else format_site_config(site_config)
     after = apply_settings(given, settings)
     before = drop_unreadable_keys(before, after)
     check_change(before or given, after)
-    shortfall = _describe_shortfall(parse_description(after))
-    if shortfall and shortfall != _describe_shortfall(parse_description(before)):
+    shortfall = _describe_shortfall(parse_site_config(after))
+    if shortfall and shortfall != _describe_shortfall(parse_site_config(before)):
         raise InvalidConfig(shortfall)
     return after
 
@@ -208,11 +208,11 @@ def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMo
     return "direct"
 
 
-def _adopt_training(description: str, policies: Sequence[ModelPolicy]) -> str:
-    """Add the objective's weights that these policies were trained for to the description.  Weights that the owner has set stay."""
+def _adopt_training(site_config: str, policies: Sequence[ModelPolicy]) -> str:
+    """Add the objective's weights that these policies were trained for to the configuration.  Weights that the owner has set stay."""
     weights = {f"objective.{name}": value for policy in policies for name, value in asdict(policy.cost_model.objective).items()}
-    given = list_values(description)
-    return apply_settings(description, [f"{key}={value}" for key, value in weights.items() if key not in given])
+    given = list_values(site_config)
+    return apply_settings(site_config, [f"{key}={value}" for key, value in weights.items() if key not in given])
 
 
 def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel], removed: Sequence[str]) -> tuple[ReleasedModel, ...]:
@@ -238,11 +238,11 @@ def _describe_signature(folder: ReleaseFolder, model: ReleasedModel) -> str:
     return " -> ".join(", ".join(f"{tensor.name}: {tensor}" for tensor in side) for side in sides)
 
 
-def _check_models(description: Scenario, models: Sequence[str]) -> None:
+def _check_models(site_config: Scenario, models: Sequence[str]) -> None:
     """Raise InvalidConfig unless a scenario names the site's models, or none.  An outdated file must not remove a newer model."""
-    if set(description.models) not in (set(models), {parse_description("").model}):
+    if set(site_config.models) not in (set(models), {parse_site_config("").model}):
         raise InvalidConfig(
-            f"the scenario has the models {', '.join(description.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
+            f"the scenario has the models {', '.join(site_config.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
         )
 
 
@@ -307,13 +307,13 @@ def _choose_policies(
     policy_specs: Mapping[str, str],
     tell: Callable[[str], None],
 ) -> dict[str, ModelPolicy]:
-    """A policy for each model of the draft, which keeps to the draft's description."""
+    """A policy for each model of the draft, which keeps to the draft's configuration."""
     given = {policy.cost_model.model: policy for policy in policies}
     if unknown := {*given, *policy_specs} - draft.versions.keys():
         raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
-    scenario = parse_description(draft.description)
+    scenario = parse_site_config(draft.site_config)
     scenario.lossy.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
-    is_outdated = select_keys(list_changes(base.description, draft.description), POLICY_KEYS)
+    is_outdated = select_keys(list_changes(base.site_config, draft.site_config), POLICY_KEYS)
     chosen = {}
     for model in draft.models:
         name = model.model
@@ -328,7 +328,7 @@ def _choose_policies(
         else:
             policy = kept
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
-                policy = follow_description(
+                policy = follow_site_config(
                     policy, measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec), scenario, tell
                 )
         policy.bundle.check_built(manifest)

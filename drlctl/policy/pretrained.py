@@ -1,7 +1,7 @@
 """Makes the policies of releases from the pretrained policy, the pretrained agent for models and machines that nobody has profiled.
 
-`publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_description` to adapt
-a released policy to a new description or version, and `follow_prices` to give a supplied policy the site's weights.
+`publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_site_config` to adapt
+a released policy to a new configuration or version, and `follow_prices` to give a supplied policy the site's weights.
 The pretrained policy's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
 
 A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
@@ -76,7 +76,7 @@ def make_general_policy(profile: Profile, scenario: Scenario, policy_spec: str =
     return ModelPolicy(bundle, policy_spec, build_all_decisions(profile, scenario))
 
 
-def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
+def follow_site_config(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
     """Adapt a policy to another scenario, or to the reference profile of another version.  `tell` gets a line if the policy was trained.
 
     Trained networks stay.  They score each candidate by its predicted costs, so they fit any action set.

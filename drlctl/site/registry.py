@@ -40,9 +40,9 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.site import Member
 from drlctl.runtime.storage.files import encode_json, read_file_state
-from drlctl.site.description import read_description
 from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members
+from drlctl.site.site_config import read_site_config
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class Registry:
                 self._depart([machine], "it has stopped")
                 return membership
             if machine.tier == "trainer":
-                return replace(membership, machines=tuple(self.members.machines), description=read_description(self._folder))
+                return replace(membership, machines=tuple(self.members.machines), site_config=read_site_config(self._folder))
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
         if query.number is None or machine.tier not in TIERS:  # a command or a person asks, and wants only this one answer

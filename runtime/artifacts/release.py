@@ -55,8 +55,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     policies: dict[Name, ReleasedPolicy]
     """Model name -> its policy."""
     moves: tuple[ReleasedMove, ...] = ()
-    description: str = ""
-    """The site's settings, as the text of a scenario file (drlctl/site/description.py)."""
+    site_config: str = msgspec.field(name="description", default="")
+    """The site's settings, as the text of a scenario file (drlctl/site/site_config.py)."""
 
     def find_move_address(self, name: str, key: str) -> str | None:
         """The address to which the edge with this name and public key sends its devices; None if it keeps them."""

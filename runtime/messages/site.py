@@ -93,8 +93,8 @@ class Membership(Tagged, kw_only=True):
     above: tuple[ServerPlace, ...] = ()
     machines: tuple[Member, ...] = ()
     """Only for a trainer: all machines of the site."""
-    description: str = ""
-    """Only for a trainer: the site's description."""
+    site_config: str = msgspec.field(name="description", default="")
+    """Only for a trainer: the site's configuration."""
     number: Count = 0
     """The number of the site's last change."""
     controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()

@@ -67,6 +67,6 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
 
 
 def pretrained_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
-    """The pretrained policy for a built model, as a site with this description makes it."""
+    """The pretrained policy for a built model, as a site with this configuration makes it."""
     scenario = scenario or load_scenario("local")
     return pack_pretrained_bundle(measure_reference(model_dir, scenario), scenario)

@@ -64,7 +64,7 @@ from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
-from drlctl.site.description import parse_description
+from drlctl.site.site_config import parse_site_config
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
@@ -225,7 +225,7 @@ class World:
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
     supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), recorder=recorder)
-    supervisor.loaded.scenario = parse_description(f"site.max_drift = {max_drift}")
+    supervisor.loaded.scenario = parse_site_config(f"site.max_drift = {max_drift}")
     return supervisor, device_of(supervisor, b"first")
 
 

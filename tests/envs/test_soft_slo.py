@@ -23,7 +23,7 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import PlayedEpisode
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Ended, Outcome
-from drlctl.site.description import apply_settings, check_change
+from drlctl.site.site_config import apply_settings, check_change
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import (
     DEVICE_ONLY,

@@ -28,7 +28,7 @@ from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
-from drlctl.site.description import apply_settings, parse_description, read_limits
+from drlctl.site.site_config import apply_settings, parse_site_config, read_limits
 from tests.drlctl.bundles import make_bundle
 from tests.envs.profiles import make_observation
 from tests.kept.contents import PRESENT, KeptAnswers, KeptDecisions, KeptMessage, KeptMessages, KeptSettings, plain
@@ -103,7 +103,7 @@ def keep_bundle(folder: Path) -> None:
 def keep_settings(folder: Path) -> None:
     """A site's configuration with each of the owner's limits."""
     stored = apply_settings("", SETTINGS)
-    tables = msgspec.json.decode(msgspec.json.encode(parse_description(stored)))
+    tables = msgspec.json.decode(msgspec.json.encode(parse_site_config(stored)))
     complete = tomli_w.dumps(drop_nulls(tables))
     limits = msgspec.json.encode(read_limits(stored)).decode()
     write_json(folder / "settings.json", KeptSettings(stored, complete, limits))

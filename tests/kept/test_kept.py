@@ -23,7 +23,7 @@ from drlctl.runtime.messages import WIRE_VERSION, Message
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.storage.files import read_json
 from drlctl.runtime.transport.frames import from_frames
-from drlctl.site.description import parse_description, read_limits
+from drlctl.site.site_config import parse_site_config, read_limits
 from tests.kept.contents import KEPT, PRESENT, KeptAnswers, KeptDecisions, KeptMessages, KeptSettings, plain
 
 EVERY_VERSION = pytest.mark.parametrize("folder", sorted(KEPT.glob("[0-9]*")), ids=lambda folder: folder.name)
@@ -132,10 +132,10 @@ def test_a_released_bundle_still_opens_with_its_digest_and_its_actions(folder: P
 
 @EVERY_LASTING_VERSION
 def test_a_site_keeps_every_setting_and_default(folder: Path) -> None:
-    """A key that is renamed or merged needs a translation in `_parse_tables` (drlctl/site/description.py)."""
+    """A key that is renamed or merged needs a translation in `_parse_tables` (drlctl/site/site_config.py)."""
     kept = read_json(folder / "settings.json", KeptSettings, "kept settings")
-    stored = plain(parse_description(kept.stored))
-    complete = plain(parse_description(kept.complete))
+    stored = plain(parse_site_config(kept.stored))
+    complete = plain(parse_site_config(kept.complete))
     changed = [key for key, _, _ in differences(stored, complete)]
     assert not [key for key in changed if not key.endswith(CHANGED_DEFAULTS.get(folder.name, ()))]
 

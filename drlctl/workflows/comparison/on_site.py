@@ -62,7 +62,7 @@ class SiteComparison(NamedTuple):
 
 
 def choose_seeds(site: MeasuredSite) -> Sequence[int]:
-    """The seeds of the site's description.  By default there are enough to tell a clear gain, because its episodes are short."""
+    """The seeds of the site's configuration.  By default there are enough to tell a clear gain, because its episodes are short."""
     seeds = site.pair.scenario.evaluation.seeds
     if seeds != EvaluationConfig().seeds:
         return seeds

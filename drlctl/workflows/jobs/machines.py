@@ -17,9 +17,9 @@ from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.storage.files import get_machine_dir, write_atomically, write_json
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.transport.sockets import format_tcp_address, from_this_host, parse_host
-from drlctl.site.description import COPY_NAME, check_no_files
 from drlctl.site.machine import ask_membership, read_machine
 from drlctl.site.members import MEMBERS_NAME, Members, has_members, read_members
+from drlctl.site.site_config import COPY_NAME, check_no_files
 
 MACHINES_NAME = "machines.json"
 """Name of the file in a run's folder that lists the job's machines."""
@@ -43,7 +43,7 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def locate_site(site: Path) -> Path:
-    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh copy of the machines and description.
+    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh copy of the machines and configuration.
 
     Raises InvalidConfig if there is neither, and the errors of `ask_membership`.
     """
@@ -57,8 +57,8 @@ def locate_site(site: Path) -> Path:
             " nodes on this host divide one folder"
         )
     told = ask_membership(folder, joined)
-    check_no_files("", told.description)
-    write_atomically(folder / COPY_NAME, told.description.encode())
+    check_no_files("", told.site_config)
+    write_atomically(folder / COPY_NAME, told.site_config.encode())
     listen = format_tcp_address(joined.controller_host, joined.controller_port)
     write_json(folder / MEMBERS_NAME, Members(listen=listen, http="", machines=list(told.machines)))
     return folder

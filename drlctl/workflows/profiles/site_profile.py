@@ -34,7 +34,7 @@ MOST_STEPS = 1000
 LARGEST_TIME_FACTOR = 30.0
 
 
-def fit_to_requests(reference: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+def fit_to_requests(reference: Profile, site_config: Scenario, requests: Sequence[Recorded]) -> Profile:
     """A reference profile with the machines, links, inputs and overheads that the requests of one device have met.
 
     Some requests must have the speeds of the device and of an edge.  Without a cloud, the edge's speed stands in for that tier.
@@ -46,12 +46,12 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
             speeds[tier] = sorted((request.speeds[tier] for request in reached), key=lambda one: one.speed.slowdown)[len(reached) // 2]
             memory_bytes[tier] = max(0, median_low(request.memory_bytes.get(tier, 0) for request in reached))
     profile = fit_profile_to_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
-    profile = fit_speeds_and_links(profile, restrict_to_profile(description, profile), [(one.observation, one.ended) for one in requests])
+    profile = fit_speeds_and_links(profile, restrict_to_profile(site_config, profile), [(one.observation, one.ended) for one in requests])
     profile = _fit_input_scale(profile, median(one.observation.input_scale for one in requests))
     return replace(
-        _fit_overheads(profile, description, requests),
-        scenario=description.name,
-        machines={tier: replace(profile.machines[tier], emulated=description.topology.tier(tier).emulated) for tier in TIERS},
+        _fit_overheads(profile, site_config, requests),
+        scenario=site_config.name,
+        machines={tier: replace(profile.machines[tier], emulated=site_config.topology.tier(tier).emulated) for tier in TIERS},
         memory_bytes=memory_bytes,
         result_bytes=min(median_low(one.observation.answer_bytes for one in requests), LARGEST_INPUT_BYTES) or profile.result_bytes,
         # A request has the speeds of the tiers that its device reached.  The cloud counts if the last request has it, or most do.
@@ -114,7 +114,7 @@ def _fit_input_scale(profile: Profile, scale: float) -> Profile:
     return fit_profile_to_speeds(profile, slowed)
 
 
-def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
+def _fit_overheads(profile: Profile, site_config: Scenario, requests: Sequence[Recorded]) -> Profile:
     """The overhead of a link is the time of a transfer that its rate and delay do not explain, for a request that had it to itself.
 
     The usual overhead stays with too few requests, and on an emulated link, to which the simulators add the described jitter themselves.
@@ -124,7 +124,7 @@ def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[R
     unexplained_s = {"base_s": [request.ended.latency_s - sum(request.ended.parts_s) for request in answered]}
     real_links = []
     for index, name in enumerate(("uplink", "wan")):
-        if getattr(description.topology, name).emulated:
+        if getattr(site_config.topology, name).emulated:
             continue
         real_links.append(name)
         for request in answered:

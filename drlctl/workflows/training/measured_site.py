@@ -2,7 +2,7 @@
 
 `drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_world`, which has these steps:
 
-1. Read the present release, the site's description, and the requests that the controller has recorded.
+1. Read the present release, the site's configuration, and the requests that the controller has recorded.
 2. Choose the devices to simulate, and replay their arrivals.  With too few requests, let the devices send probes instead.
 3. Fit the profile to the requests of the usual device, which is the one with the median speed (profiles/site_profile.py).
 4. Replay the nodes and links (profiles/recorded_world.py).
@@ -48,11 +48,11 @@ from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.site.description import read_site_scenario
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
+from drlctl.site.site_config import read_site_scenario
 from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 
@@ -90,7 +90,7 @@ class MeasuredSite(NamedTuple):
     scratch: Path
     """The folder with the scenario's traces, which ends with this process.  `keep_world` copies them."""
     job: JobConfig
-    """The description's [job].  `pair` has no job."""
+    """The configuration's [job].  `pair` has no job."""
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
         """The bundle's decisions that keep to the site's limits on privacy and losses."""

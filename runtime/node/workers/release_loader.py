@@ -74,7 +74,7 @@ Job = LoadRelease | KeepRelease | DropModel | Tick | Refill | Repair
 
 
 class Configurator(Protocol):
-    """Makes a node's configuration from the description in a release, and knows its membership."""
+    """Makes a node's configuration from the configuration in a release, and knows its membership."""
 
     number: int
     """Number of the release from which the node has its configuration; 0 if it has the defaults."""
@@ -91,11 +91,11 @@ class Configurator(Protocol):
     def condition(self) -> Condition:
         """The number of the membership, and the faults of the machine."""
 
-    def fits(self, description: str) -> bool:
-        """Whether the node has the configuration that this description gives it.  Raises DrlctlError if it could not start with that."""
+    def fits(self, site_config: str) -> bool:
+        """Whether the node has the configuration that this configuration gives it.  Raises DrlctlError if it could not start with that."""
 
-    def read_limits(self, description: str) -> RequestLimits:
-        """The limits in this description.  They need no restart."""
+    def read_limits(self, site_config: str) -> RequestLimits:
+        """The limits in this configuration.  They need no restart."""
 
     def restart(self) -> None:
         """Finish the accepted requests, and start the process again."""
@@ -310,9 +310,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         limits = DEFAULT_LIMITS
         needs_restart = False
         if self._configurator:
-            limits = self._configurator.read_limits(release.description)
+            limits = self._configurator.read_limits(release.site_config)
             with self._optional():
-                needs_restart = not self._configurator.fits(release.description)
+                needs_restart = not self._configurator.fits(release.site_config)
             # Releases on the disk configure a starting node only once, or two that fail would take turns for ever.
             if needs_restart and not self._hashes and (session or not self._configurator.number):
                 raise OtherConfiguration(release)

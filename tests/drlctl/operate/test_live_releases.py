@@ -49,9 +49,9 @@ from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.site.description import read_site_scenario
 from drlctl.site.members import edit_members
 from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, order_rollback
+from drlctl.site.site_config import read_site_scenario
 from tests.drlctl.bundles import pretrained_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, until

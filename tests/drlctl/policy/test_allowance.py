@@ -24,8 +24,8 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.site.description import read_description
 from drlctl.site.releases import ReleaseFolder
+from drlctl.site.site_config import read_site_config
 from tests.runtime.protocol_helpers import (
     decision,
     make_device,
@@ -158,7 +158,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
         release = releases.read(number).release
         decisions = releases.policy(release, release.models[0].model).bundle.manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
-    assert SiteConfigurator.read_limits(read_description(tmp_path)).allowance == Allowance(False, ("int8",))
+    assert SiteConfigurator.read_limits(read_site_config(tmp_path)).allowance == Allowance(False, ("int8",))
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)

@@ -67,11 +67,11 @@ def is_offloaded_by_policy(client: Client, model: str = "") -> bool:
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_the_policy_of_each_model_follows_the_description(client: Client, model: str) -> None:
+def test_the_policy_of_each_model_follows_the_site_config(client: Client, model: str) -> None:
     until(lambda: is_offloaded_by_policy(client, model))
 
 
-def test_infer_finds_the_device_and_gets_the_deadline_and_the_emulation_of_the_description() -> None:
+def test_infer_finds_the_device_and_gets_the_deadline_and_the_emulation_of_the_site_config() -> None:
     answer = run_json("infer", str(SEVEN))
     assert (answer["answer"], answer["outcome"]["deadline_s"], answer["emulated"]) == ("7", 30.0, True)
     assert "cloud compute" in CliRunner().invoke(app, ["infer", str(SEVEN), "--decision", ON_ALL_TIERS]).stdout

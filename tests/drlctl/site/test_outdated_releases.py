@@ -22,8 +22,8 @@ from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedPolicy
 from drlctl.runtime.errors import DrlctlError, InvalidBundle
-from drlctl.site.description import read_site_scenario
 from drlctl.site.releases import ReleaseFolder, RolloutState, read_site_key
+from drlctl.site.site_config import read_site_scenario
 from tests.drlctl.bundles import make_bundle, make_cost_model, pretrained_bundle
 from tests.drlctl.policy.test_device_policy import DEVICE, MANIFEST, TRAITS
 from tests.envs.profiles import make_observation
@@ -143,8 +143,8 @@ def store_policy(site: Path, files: BundleFiles) -> dict[str, ReleasedPolicy]:
 def test_the_advice_for_a_site_of_version_0_2_0_works(site: Path) -> None:
     old = KEPT / "0.2.0"
     model = ReleasedModel(model="net", version="0" * 16, manifest=store(site, (old / "model/manifest.json").read_bytes()))
-    description = ReleaseFolder(site).read(1).release.description + "[goals]\nchanged_answers = 0.01\n"
-    put_into_use(site, models=(model,), policies=store_policy(site, read_bundle(old / "bundle")), description=description)
+    site_config = ReleaseFolder(site).read(1).release.site_config + "[goals]\nchanged_answers = 0.01\n"
+    put_into_use(site, models=(model,), policies=store_policy(site, read_bundle(old / "bundle")), site_config=site_config)
 
     with pytest.raises(DrlctlError, match=r"`drlctl models add`, and then .* one `drlctl release --no-canary`"):
         start_controller(site)

@@ -7,22 +7,22 @@ from pathlib import Path
 import pytest
 
 from drlctl.commands.options import list_goal_settings
-from drlctl.operate.publishing import change_description
+from drlctl.operate.publishing import change_site_config
 from drlctl.runtime.messages.goals import Goals
-from drlctl.site.description import parse_description
+from drlctl.site.site_config import parse_site_config
 from tests.drlctl.conftest import RunHere
 
 
 def test_values_take_units() -> None:
     settings = [*list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False), "goals.period_s=7d", "name=5g"]
-    scenario = parse_description(change_description("", None, settings))
+    scenario = parse_site_config(change_site_config("", None, settings))
     assert (scenario.workload.deadline_s, scenario.name) == (0.3, "5g")
     assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, period_s=604_800)
 
 
 def test_files_take_units() -> None:
     text = "goals.in_time = {}\ntopology.uplink.delay_s = {}"
-    assert parse_description(text.format('"99%"', '"8ms"')) == parse_description(text.format(0.99, 0.008))
+    assert parse_site_config(text.format('"99%"', '"8ms"')) == parse_site_config(text.format(0.99, 0.008))
 
 
 @pytest.mark.parametrize(

@@ -36,14 +36,14 @@ from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.storage import files
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
-from drlctl.site.description import parse_description, read_limits
 from drlctl.site.follower import RunningMember, make_query
 from drlctl.site.machine import Machine, NodeOptions, exchange, read_machine, save_machine
 from drlctl.site.releases import ReleaseFolder, read_site_key
+from drlctl.site.site_config import parse_site_config, read_limits
 from drlctl.site.tokens import decode_token, to_sign
 from tests.runtime.protocol_helpers import make_node
 
-parse_once = cache(parse_description)
+parse_once = cache(parse_site_config)
 
 
 class VirtualSite:
@@ -72,8 +72,8 @@ class VirtualSite:
         patch.setattr("secrets.randbelow", draw.randrange)
         patch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf))
         patch.setattr("os.fsync", lambda _: None)
-        patch.setattr("drlctl.controller.candidate.parse_description", parse_once)
-        patch.setattr("drlctl.site.description.parse_description", parse_once)
+        patch.setattr("drlctl.controller.candidate.parse_site_config", parse_once)
+        patch.setattr("drlctl.site.site_config.parse_site_config", parse_once)
         patch.setattr(files, "write_atomically", self._write)
         patch.setattr(JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job)))
         patch.setattr(ReleaseFolder, "check_files", lambda *_: None)
@@ -145,15 +145,15 @@ class VirtualSite:
         machine.start()
         return True
 
-    def release(self, victim: str = "", description: str = "") -> str:
+    def release(self, victim: str = "", site_config: str = "") -> str:
         """Order a new version of the model, and return the hash of its release."""
         manifest = StoredFile(path="manifest", sha256="0" * 64, num_bytes=1)
         model = ReleasedModel(model="net", version=str(next(self.ids)), manifest=manifest)
         folder = ReleaseFolder(self.folder)
-        stored = folder.add(Release(number=1, models=(model,), policies={}, description=description), self.key)
+        stored = folder.add(Release(number=1, models=(model,), policies={}, site_config=site_config), self.key)
         folder.order(stored.release.number, "direct")
         self.victims[stored.file.sha256] = victim
-        self.limits[stored.file.sha256] = read_limits(description)
+        self.limits[stored.file.sha256] = read_limits(site_config)
         return stored.file.sha256
 
     def pass_time(self, seconds: float) -> None:

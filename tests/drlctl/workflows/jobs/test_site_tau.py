@@ -163,7 +163,7 @@ def test_slow_devices_get_only_small_default_taus(given: tuple[int, ...], step_s
 
 
 @pytest.mark.slow
-def test_the_description_comes_between_the_defaults_and_the_options(digits_model: Path, tmp_path: Path) -> None:
+def test_the_site_config_comes_between_the_defaults_and_the_options(digits_model: Path, tmp_path: Path) -> None:
     prepare_site(tmp_path, "tcp://127.0.0.1:7000", "127.0.0.1:0")
     publish(tmp_path, [digits_model], settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"])
     job = load_site_job(tmp_path, [], "").fit

@@ -87,9 +87,9 @@ def test_the_profile_of_an_emulated_site_says_so() -> None:
 @pytest.mark.long
 def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
     folder = ReleaseFolder(tmp_path)
-    description = load_scenario("local", settings=['codecs=["int8", "jpeg20"]'])
+    site_config = load_scenario("local", settings=['codecs=["int8", "jpeg20"]'])
     model_dir = folder.get_model_dir(folder.add_model(digits_model))
-    profile = fit_to_requests(complete_reference(measure_reference(model_dir, description), model_dir), description, [record_on_edge()])
+    profile = fit_to_requests(complete_reference(measure_reference(model_dir, site_config), model_dir), site_config, [record_on_edge()])
     assert list(profile.variants) == ["fp32", "int8"]
     for info in profile.variants.values():
         assert info.batch_fixed_fraction is not None
@@ -99,7 +99,7 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
         assert codec.encode_s["device"][0] == pytest.approx(5 * codec.encode_s["edge"][0])
         assert codec.correct["test"][0][-1].count("1") < info.correct["test"][-1].count("1")
     assert min(profile.lookup_s, profile.thumbnail_s, profile.edge_lookup_s_per_byte) > 0
-    decisions = build_cost_model(profile, restrict_to_profile(description, profile)).decisions
+    decisions = build_cost_model(profile, restrict_to_profile(site_config, profile)).decisions
     assert {decision.codec for decision in decisions} == {"identity", "int8", "jpeg20"}
 
 

@@ -29,7 +29,7 @@ from tests.drlctl.workflows.profiles.test_recorded_world import requests_at
 
 
 @pytest.mark.long
-def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
+def test_the_world_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
     prepare_site(tmp_path)
     publish(tmp_path, [digits_model], settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'])
     with pytest.raises(InvalidInput, match="no device can be measured"):

@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction
 from drlctl.runtime.messages import Failure, Result, Span, Work
-from drlctl.site.description import read_limits
+from drlctl.site.site_config import read_limits
 from tests.runtime.core.device.test_failover import outcome_in
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
 

@@ -33,7 +33,7 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
-from drlctl.site.description import read_limits
+from drlctl.site.site_config import read_limits
 from tests.runtime.protocol_helpers import LOGITS, decision, features, make_spec, received, runs, sent, server_of, tick, tiny_manifest
 from tests.runtime.reuse_helpers import (
     LOOK_S,

@@ -1,4 +1,4 @@
-"""A site's description: its text, each of its keys, and its way through releases."""
+"""A site's configuration: its text, each of its keys, and its way through releases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
 from drlctl.operate.joined_node import SiteConfigurator, make_node_config
-from drlctl.operate.publishing import change_description, publish
+from drlctl.operate.publishing import change_site_config, publish
 from drlctl.operate.releasing import release_trained
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import make_general_policy, measure_reference
@@ -44,16 +44,16 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
-from drlctl.site.description import (
-    apply_settings,
-    list_values,
-    parse_description,
-    read_description,
-    read_fit_settings,
-    read_site_scenario,
-)
 from drlctl.site.machine import Machine
 from drlctl.site.releases import ReleaseFolder, RolloutState, order_rollback
+from drlctl.site.site_config import (
+    apply_settings,
+    list_values,
+    parse_site_config,
+    read_fit_settings,
+    read_site_config,
+    read_site_scenario,
+)
 from tests.drlctl.conftest import RunHere
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, write
 
@@ -120,9 +120,9 @@ def carry_out(site: Path, *, passes_canary: bool = True) -> None:
     folder.save(RolloutState(order_id=order.id, earlier=earlier, view=RolloutView(present=present)))
 
 
-def configure(tier: Tier, description: str) -> NodeConfig:
+def configure(tier: Tier, site_config: str) -> NodeConfig:
     machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="one", tier=tier))
-    return make_node_config(Path("machine"), machine, description)
+    return make_node_config(Path("machine"), machine, site_config)
 
 
 def read_policy(site: Path, release: Release | None = None) -> ModelPolicy:
@@ -154,9 +154,9 @@ def release_fitted(site: Path, model_dir: Path) -> None:
 @pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(name: str, tmp_path: Path) -> None:
     scenario = load_scenario(name)
-    text = change_description("", scenario, [])
+    text = change_site_config("", scenario, [])
     (tmp_path / "site.toml").write_text(text)
-    assert parse_description(text) == load_scenario(tmp_path / "site.toml") == scenario
+    assert parse_site_config(text) == load_scenario(tmp_path / "site.toml") == scenario
     for tier in TIERS:
         topology = configure(tier, text).topology
         assert (topology.tier(tier), topology.links) == (scenario.topology.tier(tier), scenario.topology.links)
@@ -193,17 +193,17 @@ def test_the_text_has_only_what_differs_from_the_defaults(changes: list[str], ke
         "topology.edges.fast.time_factor=0.5",
     ],
 )
-def test_a_refused_change_leaves_the_description(site: Path, wrong: str) -> None:
-    before = read_description(site)
+def test_a_refused_change_leaves_the_site_config(site: Path, wrong: str) -> None:
+    before = read_site_config(site)
     with pytest.raises(InvalidConfig):
         publish(site, settings=["workload.max_similarity=0", wrong])
-    assert read_description(site) == before
+    assert read_site_config(site) == before
 
 
 @pytest.mark.parametrize(
     "text", ['topology.uplink.rate = { kind = "trace", path = "/etc/passwd" }', 'extends = "/etc/passwd"', "[", "a = 1"]
 )
-def test_a_machine_refuses_a_hostile_description(text: str) -> None:
+def test_a_machine_refuses_a_hostile_site_config(text: str) -> None:
     with pytest.raises(InvalidConfig):
         configure("device", text)
 
@@ -293,13 +293,13 @@ def look_up(config: Any, key: str) -> Any:
 def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> None:
     usual = read_site_scenario(site)
     usual = replace(usual, lossy=replace(usual.lossy, under_pressure=("all",)))
-    first, _ = publish(site, description=usual)
+    first, _ = publish(site, site_config=usual)
     usual_costs = read_policy(site).cost_model
     reference = measure_reference(versions[0], usual)
     accepted = set()
     for key, value, needed in list_canaries(inspect.type_info(Scenario), default=usual):
         try:
-            release, _ = publish(site, description=usual, settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)])
+            release, _ = publish(site, site_config=usual, settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)])
         except InvalidConfig:
             continue
         accepted.add(key)
@@ -310,15 +310,15 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
         costs = read_policy(site, release).cost_model
         if table == "topology":
             tier: Any = {"edge": "edge", "edges": "edge", "wan": "edge", "cloud": "cloud"}.get(rest.partition(".")[0], "device")
-            assert look_up(configure(tier, release.description), key) == given, key
+            assert look_up(configure(tier, release.site_config), key) == given, key
             fresh = make_general_policy(reference, scenario).cost_model
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
         elif key == "site.max_drift":
             assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift == value
         elif table in ("workload", "goals", "lossy"):
-            assert SiteConfigurator.read_limits(release.description) != SiteConfigurator.read_limits(first.description), key
+            assert SiteConfigurator.read_limits(release.site_config) != SiteConfigurator.read_limits(first.site_config), key
         elif table == "site" or key == "fit.data.private":
-            assert configure("device", release.description) != configure("device", first.description), key
+            assert configure("device", release.site_config) != configure("device", first.site_config), key
         elif key == "codecs":
             assert value[-1] in {decision.codec for decision in costs.decisions}, key
         elif table not in READ_BY_COMMANDS:
@@ -338,7 +338,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
 # ---------------------------------------------------------------- releases
 
 
-def test_the_owner_prints_edits_releases_and_rolls_back_the_description(site: Path, run_here: RunHere) -> None:
+def test_the_owner_prints_edits_releases_and_rolls_back_the_site_config(site: Path, run_here: RunHere) -> None:
     def run(*arguments: str) -> Any:
         return run_here(*arguments, "--no-wait", "--site", str(site), cwd=site)
 
@@ -481,7 +481,7 @@ class Owner(RuleBasedStateMachine):
         policy = read_policy(self.site)
         if "bias" in wanted:
             assert policy.bundle.arrays["output_bias"][0] == wanted.pop("bias")
-        text = read_description(self.site)
+        text = read_site_config(self.site)
         assert {key: json.loads(value) for key, value in list_values(text).items()} == {"extends": "local", "model": "net", **wanted}
         assert policy.cost_model.objective.uplink_per_byte == wanted.get("objective.uplink_per_byte", 0)
         assert policy.cost_model.compute_power.busy_watts == wanted.get("topology.compute_power.busy_watts", 7.3)
@@ -498,11 +498,11 @@ def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_f
 
 @pytest.mark.long
 def test_a_site_allows_the_actions_of_an_agent_from_the_environment(tmp_path: Path, digits_model: Path) -> None:
-    """Also after a change of the description."""
+    """Also after a change of the configuration."""
     scenario, profile = resolve("congested", None)
     actions = set(build_action_set_costs(scenario, profile).decisions)
     prepare_site(tmp_path, "tcp://127.0.0.1:7003", "127.0.0.1:0")
-    first, _ = publish(tmp_path, [digits_model], description=scenario, policy_specs={"digits-cnn": "agent.zip@0123456789ab"})
+    first, _ = publish(tmp_path, [digits_model], site_config=scenario, policy_specs={"digits-cnn": "agent.zip@0123456789ab"})
     second, _ = publish(tmp_path, settings=["workload.deadline_s=0.3"])
     for release in (first, second):
         assert actions <= set(ReleaseFolder(tmp_path).policy(release, "digits-cnn").cost_model.decisions)

@@ -1,7 +1,7 @@
-"""The description of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text.
+"""The configuration of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text.
 
-A description is TOML text, and most functions here take or return that text.  For example, `apply_settings` turns the setting
-`workload.deadline_s=0.3` into a table [workload] with that key.  `parse_description` gives the Scenario, with all defaults filled in.
+A configuration is TOML text, and most functions here take or return that text.  For example, `apply_settings` turns the setting
+`workload.deadline_s=0.3` into a table [workload] with that key.  `parse_site_config` gives the Scenario, with all defaults filled in.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from drlctl.site.releases import ReleaseFolder
 Tables = dict[str, Any]
 
 COPY_NAME = "description.toml"
-"""The file with the description on a trainer's host, which has no releases."""
+"""The file with the configuration on a trainer's host, which has no releases."""
 BASE: Tables = {"extends": "local"}
 LABORATORY_KEYS = (
     "workload.*rate_per_s",
@@ -53,10 +53,10 @@ CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
 """Patterns of the keys that a site refuses, because they choose code or a folder for a training job."""
 
 
-def read_description(site: Path) -> str:
-    """The description of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease.
+def read_site_config(site: Path) -> str:
+    """The configuration of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease.
 
-    If a release with new limits has failed, the nodes keep those limits.  So its description stays, and the next release inherits them.
+    If a release with new limits has failed, the nodes keep those limits.  So its configuration stays, and the next release inherits them.
     """
     folder = ReleaseFolder(site)
     number = folder.coming()[0] or folder.find_present()
@@ -65,16 +65,16 @@ def read_description(site: Path) -> str:
         if copy.exists():
             return copy.read_text(encoding="utf-8")
         return ""
-    text = folder.read(number).release.description
+    text = folder.read(number).release.site_config
     for ordered, _ in folder.read_intact([folder.read_last_order().number]):
-        if ordered.description != text and read_limits(ordered.description) != read_limits(text):
-            return name_models(ordered.description, parse_description(text).models)
+        if ordered.site_config != text and read_limits(ordered.site_config) != read_limits(text):
+            return name_models(ordered.site_config, parse_site_config(text).models)
     return text
 
 
-def read_limits(description: str) -> RequestLimits:
-    """The owner's limits in a description.  Raises InvalidConfig."""
-    scenario = parse_description(description)
+def read_limits(site_config: str) -> RequestLimits:
+    """The owner's limits in a configuration.  Raises InvalidConfig."""
+    scenario = parse_site_config(site_config)
     workload = scenario.workload
     device = scenario.topology.device
     tenants = device.tenancy.tenants
@@ -93,13 +93,13 @@ def read_limits(description: str) -> RequestLimits:
 
 
 def read_site_scenario(site: Path) -> Scenario:
-    """A site's description; the defaults if it has no release.  Raises InvalidRelease and InvalidConfig."""
-    return parse_description(read_description(site))
+    """A site's configuration; the defaults if it has no release.  Raises InvalidRelease and InvalidConfig."""
+    return parse_site_config(read_site_config(site))
 
 
 def read_fit_settings(site: Path) -> list[str]:
     """The keys of [fit] that the owner has set, as `--set` takes them.  Raises like `read_site_scenario`."""
-    return list_fit_settings(read_description(site))
+    return list_fit_settings(read_site_config(site))
 
 
 def list_fit_settings(text: str) -> list[str]:
@@ -107,8 +107,8 @@ def list_fit_settings(text: str) -> list[str]:
     return [f"{key}={value}" for key, value in list_values(text).items() if key.startswith("fit.")]
 
 
-def parse_description(text: str) -> Scenario:
-    """The scenario in a description's text.  It opens no file that the text names.  Raises InvalidConfig."""
+def parse_site_config(text: str) -> Scenario:
+    """The scenario in a configuration's text.  It opens no file that the text names.  Raises InvalidConfig."""
     tables = _parse_tables(text)
     try:
         return _decode(tables)
@@ -119,30 +119,30 @@ def parse_description(text: str) -> Scenario:
 
 
 def drop_unreadable_keys(before: str, after: str) -> str:
-    """The description `before`, in a form that this version can compare with the valid `after`.
+    """The configuration `before`, in a form that this version can compare with the valid `after`.
 
     If `before` has keys that only another version knows, it loses all keys that `after` lacks.
     """
     try:
-        parse_description(before)
+        parse_site_config(before)
     except InvalidConfig:
         removed = list_values(before).keys() - list_values(after).keys()
         return apply_settings(before, [f"{key}=" for key in removed])
     return before
 
 
-def format_description(scenario: Scenario) -> str:
-    """The shortest text from which `parse_description` and `load_scenario` both give this scenario."""
+def format_site_config(scenario: Scenario) -> str:
+    """The shortest text from which `parse_site_config` and `load_scenario` both give this scenario."""
     return tomli_w.dumps(_shorten(scenario))
 
 
 def rename_old_keys(text: str) -> str:
-    """A description with the keys that `--set` takes now, even if an older version has written it. Raises InvalidConfig."""
+    """A configuration with the keys that `--set` takes now, even if an older version has written it. Raises InvalidConfig."""
     return tomli_w.dumps(_parse_tables(text)) if text else text
 
 
 def apply_settings(text: str, settings: Sequence[str]) -> str:
-    """A description after these changes.  `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
+    """A configuration after these changes.  `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
 
     Raises InvalidConfig if the result is invalid, or if a reset finds nothing to remove.
     """
@@ -160,17 +160,17 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
 
 
 def name_models(text: str, models: Sequence[str]) -> str:
-    """The description with these models."""
+    """The configuration with these models."""
     return apply_settings(text, [f"{key}={json.dumps(value)}" for key, value in (("model", models[0]), ("other_models", models[1:]))])
 
 
 def list_values(text: str) -> dict[str, str]:
-    """Each dotted key of a description -> its value as `--set` takes it.  Raises InvalidConfig."""
+    """Each dotted key of a configuration -> its value as `--set` takes it.  Raises InvalidConfig."""
     return dict(_flatten(_parse_tables(text)))
 
 
 def list_changes(before: str, after: str) -> dict[str, str]:
-    """Each key that differs between two descriptions -> a line with both values."""
+    """Each key that differs between two configurations -> a line with both values."""
     old = list_values(before)
     new = list_values(after)
     keys = sorted(key for key in old | new if old.get(key) != new.get(key))
@@ -185,7 +185,7 @@ def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
 def check_change(before: str, after: str) -> None:
     """Raise InvalidConfig if a change sets a key that would have no effect on a site, or one that names a file or code."""
     values = dict(list_values(after).items() - list_values(before).items())
-    scenario = parse_description(after)
+    scenario = parse_site_config(after)
     unused = [f"topology.{name}.*" for name, link in scenario.topology.links.items() if not link.emulated]
     if keys := [key for key in select_keys(values, unused) if not key.endswith(".emulated")]:
         raise InvalidConfig(f"{keys[0]} has no effect on a link with emulated = false; remove one of the two")
@@ -196,8 +196,8 @@ def check_change(before: str, after: str) -> None:
 
 def check_no_files(before: str, after: str) -> None:
     """Raise InvalidConfig if a change names a file or code.  `fit.data.source` may be a name, which each device resolves itself."""
-    scenario = parse_description(after)
-    files = set(list_named_files(scenario)) - set(list_named_files(parse_description(before)))
+    scenario = parse_site_config(after)
+    files = set(list_named_files(scenario)) - set(list_named_files(parse_site_config(before)))
     # Without these characters the source is a name, not a path.
     if not set(scenario.fit.data.source) & set("/\\:."):
         files.discard(scenario.fit.data.source)

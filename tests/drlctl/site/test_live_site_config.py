@@ -1,4 +1,4 @@
-"""A running site follows its description."""
+"""A running site follows its configuration."""
 
 from __future__ import annotations
 
