@@ -148,11 +148,11 @@ NODE_METRICS = (
         lambda report: _wrap_value(report.telemetry[0].backlog_s),
     ),
     NodeMetric(
-        "drlctl_node_pace_ratio",
+        "drlctl_node_slowdown_ratio",
         "gauge",
         "Recent computing time over the time that the model's manifest predicts; missing while the node is idle",
         {},
-        lambda report: _wrap_value(report.telemetry[0].pace) if report.telemetry[0].pace else (),
+        lambda report: _wrap_value(report.telemetry[0].slowdown) if report.telemetry[0].slowdown else (),
     ),
     NodeMetric(
         "drlctl_node_model_loaded",

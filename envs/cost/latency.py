@@ -3,7 +3,7 @@
 `build_linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs` has the rows of N states.
 Their product gives every term for every exit path in every state.  `envs/cost/predictor.py` computes latencies from these terms.
 
-For example, the term `uplink_s` is bytes / rate.  Its coefficient is the exit path's bytes, and its input row is `uplink_pace`, 1 / rate.
+For example, the term `uplink_s` is bytes / rate.  Its coefficient is the exit path's bytes, and its input row is `uplink_inverse_rate`, 1 / rate.
 The builders write such a formula as `column[fact] * row[input]`.  A `column` has a fact of each exit path, [V, 1].  A `row` is the
 unit vector of an input, [COLUMNS].  So their product is a matrix of coefficients, [V, COLUMNS].
 """
@@ -34,12 +34,12 @@ INPUTS = {
     "device_busy": "the same for the device",
     "arrivals_edge": "arrival_rate_per_s * edge_left * its load factor",
     "arrivals_device": "arrival_rate_per_s * device_backlog_s * its load factor",
-    "arrivals_uplink": "arrival_rate_per_s * uplink_pace * uplink_queue",
-    "arrivals_pace": "arrival_rate_per_s * uplink_pace^2",
+    "arrivals_uplink": "arrival_rate_per_s * uplink_inverse_rate * uplink_queue",
+    "arrivals_inverse_rate": "arrival_rate_per_s * uplink_inverse_rate^2",
     "wan_queue": "seconds until the outstanding bytes have been sent on the wan",
     "uplink_queue": "the same for the uplink, plus the time by which its next acknowledgement is late",
-    "uplink_pace": "seconds per byte",
-    "wan_pace": "seconds per byte",
+    "uplink_inverse_rate": "seconds per byte",
+    "wan_inverse_rate": "seconds per byte",
     "cloud_left": "the cloud's expected backlog",
     "edge_left": "the same for the edge",
     **dict.fromkeys(RAW_FIELDS, "the raw field, clipped"),
@@ -109,7 +109,7 @@ class Inputs:
         # The arrays below are views of `rows`.  They are made once, because `fill` runs for every decision.
         self._values = self.rows[:, 0] if num == 1 else self.rows
         self._times = self._slice_rows("cloud_time", "device_time")
-        self._scaled = self._slice_rows("squared_edge", "arrivals_pace")
+        self._scaled = self._slice_rows("squared_edge", "arrivals_inverse_rate")
         self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_factors = False
         """Whether the states of the last `fill` have machines or input sizes that differ from the cost model's."""
@@ -121,17 +121,17 @@ class Inputs:
         self._three_backlogs = self._slice_rows("cloud_left", "device_backlog_s")
         self._left = self._slice_rows("cloud_left", "edge_left")
         self._rates = self._slice_rows("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s")
-        self._paces = self._slice_rows("uplink_pace", "wan_pace")
-        self._wan_then_uplink_pace = self._paces[::-1]
-        self._uplink_pace = self._paces[0]
+        self._inverse_rates = self._slice_rows("uplink_inverse_rate", "wan_inverse_rate")
+        self._wan_then_uplink_inverse_rate = self._inverse_rates[::-1]
+        self._uplink_inverse_rate = self._inverse_rates[0]
         self._outstanding = self._slice_rows("wan_outstanding_bytes", "uplink_outstanding_bytes")
         self._queues = self._slice_rows("wan_queue", "uplink_queue")
         self._arrivals = self.rows[INPUT["arrival_rate_per_s"]]
         self._log_rates = self._slice_rows("uplink_log_rate", "wan_log_rate")
         self._edge_then_device = self._slice_rows("edge_left", "device_backlog_s")
         self._arrivals_edge_then_device = self._slice_rows("arrivals_edge", "arrivals_device")
-        self._queue_then_pace = self._slice_rows("uplink_queue", "uplink_pace")
-        self._arrivals_queue_then_pace = self._slice_rows("arrivals_uplink", "arrivals_pace")
+        self._queue_then_inverse_rate = self._slice_rows("uplink_queue", "uplink_inverse_rate")
+        self._arrivals_queue_then_inverse_rate = self._slice_rows("arrivals_uplink", "arrivals_inverse_rate")
         self._uplink_queue = self["uplink_queue"]
         self._overdue = self["uplink_overdue_s"]
         self._means = self._slice_rows("mean_uplink_rate_bytes_per_s", "recent_gap_s")
@@ -144,12 +144,12 @@ class Inputs:
         # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's backlog.
         self._left[...] = self._backlogs
         np.sign(self._three_backlogs, out=self._busy)
-        np.reciprocal(self._rates, out=self._paces)
-        np.multiply(self._outstanding, self._wan_then_uplink_pace, out=self._queues)
+        np.reciprocal(self._rates, out=self._inverse_rates)
+        np.multiply(self._outstanding, self._wan_then_uplink_inverse_rate, out=self._queues)
         np.add(self._uplink_queue, self._overdue, out=self._uplink_queue)
         np.multiply(self._edge_then_device, self._arrivals, out=self._arrivals_edge_then_device)
-        np.multiply(self._arrivals, self._uplink_pace, out=self._scratch)
-        np.multiply(self._queue_then_pace, self._scratch, out=self._arrivals_queue_then_pace)
+        np.multiply(self._arrivals, self._uplink_inverse_rate, out=self._scratch)
+        np.multiply(self._queue_then_inverse_rate, self._scratch, out=self._arrivals_queue_then_inverse_rate)
         np.log(self._rates, out=self._log_rates)
         np.log(self._means, out=self._log_means)
         self._squared[...] = self._arrivals
@@ -165,7 +165,7 @@ class Inputs:
             self._squared *= factors[2:] ** 2
         if raw.input_scale is not None:
             # The last two are also part of `_scaled`, because they multiply the square of a time or a size.
-            for rows in (self._scaled, self._paces, self._squared, self["arrivals_pace"]):
+            for rows in (self._scaled, self._inverse_rates, self._squared, self["arrivals_inverse_rate"]):
                 np.multiply(rows, raw.input_scale, out=rows)
         self.pressure = raw.pressure
         self.deadline_s = self._values[INPUT["deadline_s"]]
@@ -216,7 +216,7 @@ def build_linear_terms(cost_model: CostModel) -> FloatArray:
     terms = {
         **_build_time_terms(cost_model, column, row, fixed=1.0),
         "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["squared_device"],
-        "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_pace"],
+        "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_inverse_rate"],
         "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
     }
     return np.array([terms[name] for name in LINEAR])
@@ -236,7 +236,7 @@ def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> 
     terms = {
         **_build_time_terms(cost_model, change, row, fixed=0.0),
         "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["squared_device"]),
-        "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_pace"]),
+        "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_inverse_rate"]),
         "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
     }
     return np.array([terms[name] for name in LINEAR])
@@ -254,7 +254,7 @@ def build_tensor_terms(cost_model: CostModel) -> FloatArray:
     constant = build_linear_terms(replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
     # `build_file_terms` counts decoding and sending for each byte.  The coefficient of b takes back the decoding.
     square = np.zeros_like(constant)
-    square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_pace")] = change["uplink_bytes"] ** 2 / 2
+    square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_inverse_rate")] = change["uplink_bytes"] ** 2 / 2
     return np.stack([constant, -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
 
 
@@ -279,8 +279,8 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
     one = row["one"]
     overheads = model.overheads
     computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}
-    uplink_s = column["uplink_bytes"] * row["uplink_pace"]
-    wan_s = column["wan_bytes"] * row["wan_pace"]
+    uplink_s = column["uplink_bytes"] * row["uplink_inverse_rate"]
+    wan_s = column["wan_bytes"] * row["wan_inverse_rate"]
     # `at_x` is the time at which the request reaches queue x if it waits nowhere.
     at_uplink = computing["device"]
     at_edge = at_uplink + uplink_s + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)

@@ -80,19 +80,19 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
 
     If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
     """
-    pace = 1.0
+    stretch = 1.0
     fewest = 0
     if profile is not None:
         decisions = list_calibration_decisions(profile)
         info = profile.variants[decisions[0].variant]
-        pace = max(1.0, info.sum_whole_s("device") / USUAL_S)
+        stretch = max(1.0, info.sum_whole_s("device") / USUAL_S)
         fewest = (FEWEST_SAMPLES + 2) * len(decisions)
     workload = replace(
         scenario.workload,
-        num_requests=max(fewest, round(NUM_REQUESTS / pace)),
-        rate_per_s=RATE_PER_S / pace,
-        burst_rate_per_s=RATE_PER_S / pace,
-        deadline_s=DEADLINE_S * pace,
+        num_requests=max(fewest, round(NUM_REQUESTS / stretch)),
+        rate_per_s=RATE_PER_S / stretch,
+        burst_rate_per_s=RATE_PER_S / stretch,
+        deadline_s=DEADLINE_S * stretch,
         soft_slo=False,
         max_similarity=1.0,
     )

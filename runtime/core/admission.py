@@ -25,7 +25,7 @@ USABLE_SLACK = 0.9
 CURRENT_S = 1.0
 """Measured durations older than this are no reason to refuse a request. So a node that refuses everything tries again."""
 SMOOTHING = 0.2
-"""Weight of the latest computation in the pace."""
+"""Weight of the latest computation in the slowdown."""
 STALL_S = 0.05
 """A delay up to this long counts as a stall of the host, and not as a sign that the host is slow."""
 ROUNDING_S = 1e-9
@@ -54,7 +54,7 @@ def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | N
     return Refusal(reason="wait", message=text)
 
 
-class Pace:
+class SlowdownEstimate:
     """The duration of a node's computations relative to their expected duration: a smoothed average.
 
     Expected durations were measured on the host that built the model. Other hosts, and busy ones, take another time.
@@ -70,12 +70,12 @@ class Pace:
         """The lowest value that `usual` has had."""
         self._measured_at_s = -math.inf
         self.usual = 1.0
-        """The pace without a recent computation."""
+        """The slowdown without a recent computation."""
 
-    def assume(self, pace: float) -> None:
-        """Set the usual and the current pace to a value that the node has measured over a longer time."""
-        self.usual = self._value = pace
-        self._fastest = min(self._fastest, pace)
+    def assume(self, slowdown: float) -> None:
+        """Set the usual and the current slowdown to a value that the node has measured over a longer time."""
+        self.usual = self._value = slowdown
+        self._fastest = min(self._fastest, slowdown)
 
     def add(self, took_s: float, expected_s: float, at_s: float) -> None:
         """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then.
@@ -84,7 +84,7 @@ class Pace:
         """
         if expected_s > 0:
             self._latest = took_s / expected_s
-            # Jump to a pace of under half the average, but not below the best usual pace. Before `assume`, there is no jump.
+            # Jump to a slowdown of under half the average, but not below the best usual slowdown. Before `assume`, there is no jump.
             if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
                 self._value = recovered
             change = min(self._latest / self._value - 1, 1.0)
@@ -101,11 +101,11 @@ class Pace:
 
     @property
     def last(self) -> float:
-        """The smoothed pace, however old its measurement is."""
+        """The smoothed slowdown, however old its measurement is."""
         return self._value
 
     def estimate(self, at_s: float) -> float:
-        """The smoothed pace if it was measured recently; otherwise the usual pace."""
+        """The smoothed slowdown if it was measured recently; otherwise the usual slowdown."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return self._value
         return self.usual
@@ -121,7 +121,7 @@ class Pace:
         return 1.0
 
     def estimate_least(self, at_s: float) -> float:
-        """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""
+        """An optimistic estimate of the slowdown, on which refusals may be based; 0 if the slowdown is unknown."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)
-        return float(self._is_fixed)  # with fixed times, the pace is known to be 1
+        return float(self._is_fixed)  # with fixed times, the slowdown is known to be 1

@@ -132,10 +132,10 @@ class Estimator:
         scheduler = self._scheduler
         request = attempt.request
         estimate = attempt.estimate
-        pace = scheduler.capacities.find(request.hosted).pace
+        slowdown = scheduler.capacities.find(request.hosted).slowdown
         job_s = scheduler.estimate_work_s(request, attempt.plan)
-        estimate.local_s = pace.estimate(at_s) * job_s
-        estimate.least_s = pace.estimate_least(at_s) * job_s
+        estimate.local_s = slowdown.estimate(at_s) * job_s
+        estimate.least_s = slowdown.estimate_least(at_s) * job_s
         return scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
 
     def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
@@ -150,7 +150,7 @@ class Estimator:
         else:
             work_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
 
-        recent_s = work_s * self._slowdowns.get(server.tier, 1.0) * capacity.pace
+        recent_s = work_s * self._slowdowns.get(server.tier, 1.0) * capacity.slowdown
         expected_s = recent_s or work_s * (speed.slowdown if speed else 1.0)
         # A request with an SLO need not gamble on a stale measurement, because it is also computed if it is late.
         least_s = expected_s if request.due_at_s < request.expires_at_s else recent_s

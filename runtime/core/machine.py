@@ -295,7 +295,7 @@ class NodeMachine:
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters.get("overruns", 0),
             tenants=self.scheduler.queue.list_backlogs() if len(self.spec.tenancy.tenants) > 1 else (),
-            pace=capacity.pace.estimate_least(at_s),
+            slowdown=capacity.slowdown.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
             cores=capacity.parallelism,
@@ -319,7 +319,7 @@ class NodeMachine:
             # A cloud's receipt goes to an edge, which passes it on to all its devices.
             backlog_s=queue.backlog_s(at_s, member if self.spec.tier == "edge" else None),
             num_waiting=queue.num_waiting,
-            pace=capacities.find_first().pace.estimate_least(at_s),
+            slowdown=capacities.find_first().slowdown.estimate_least(at_s),
             arrivals=arrivals,
             capacities=capacities.report(at_s),
         )

@@ -126,7 +126,7 @@ class ServerMachine:
         node = self.node
         capacity = node.scheduler.capacities.find(request.hosted)
         reference_s = request.scale * request.plan.reference_s[TIERS.index(node.spec.tier)]
-        alone_s = capacity.pace.estimate(at_s) * node.spec.slowdown * reference_s
+        alone_s = capacity.slowdown.estimate(at_s) * node.spec.slowdown * reference_s
         load_s = alone_s * capacity.contention / (capacity.num_workers * capacity.batch_gain)
         node.down.count_work(request.sender, load_s, node.scheduler.queue.backlog_s(at_s), at_s)
 

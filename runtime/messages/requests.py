@@ -210,7 +210,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
     """The server's clock. Only differences between its values are used."""
     backlog_s: NotNegative
     num_waiting: Count
-    pace: NotNegative
+    slowdown: NotNegative = msgspec.field(name="pace")
     """As in NodeTelemetry, like the two fields before it."""
     arrivals: tuple[tuple[int, NotNegative], ...] = ()
     """For each Work since the last receipt: the sender's local id of it, and how long ago it arrived."""

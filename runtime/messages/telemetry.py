@@ -82,7 +82,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
 class CapacityReport(msgspec.Struct, frozen=True, array_like=True):
     """A server's measured capacity for one version of a model (runtime/core/queue/capacity.py)."""
 
-    pace: NotNegative
+    slowdown: NotNegative = msgspec.field(name="pace")
     """Recent duration of a lone request, relative to its reference time; 0 if unknown."""
     busy_factor: Slowdown
     """How many times as long a request is computed at full load."""
@@ -116,7 +116,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Emulated computations for which the host took longer than the emulated tier would have."""
     tenants: tuple[TenantBacklog, ...] = ()
     """The queue by tenant; empty on nodes with a single tenant."""
-    pace: NotNegative = 0.0
+    slowdown: NotNegative = msgspec.field(name="pace", default=0.0)
     """Recent duration of computations relative to the expected one; 0 if unknown (runtime/core/admission.py)."""
     versions: dict[str, Version] = {}
     """Model -> its version on this node."""
@@ -134,7 +134,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Factor by which full batches raise its throughput."""
     max_batch: AtLeastOne = 1
     capacities: dict[Version, CapacityReport] = {}
-    """Empty from a machine with fixed times. `pace`, `cores` and the batch fields describe the first model."""
+    """Empty from a machine with fixed times. `slowdown`, `cores` and the batch fields describe the first model."""
     is_sick: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether it has failed its self-test. It computes nothing then, but still forwards work.
 
@@ -145,7 +145,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         """The node's capacity for a version of a model."""
         if version in self.capacities:
             return self.capacities[version]
-        return CapacityReport(self.pace, self.max_batch / self.batch_gain, self.cores * self.max_batch)
+        return CapacityReport(self.slowdown, self.max_batch / self.batch_gain, self.cores * self.max_batch)
 
     def get_slowdown(self, version: str) -> float | None:
         """The slowdown of the full model in this version; None if it has not been measured."""

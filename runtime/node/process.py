@@ -539,7 +539,7 @@ class NodeLoop:
             case events.CancelRun(worker=worker):
                 if job := self.machine.node.scheduler.pool.busy.get(worker):
                     waiting_s = job.capacity.serial_fraction * job.competing_s
-                    self._workers.cancel(worker, job.capacity.pace.usual * job.work_s + waiting_s)
+                    self._workers.cancel(worker, job.capacity.slowdown.usual * job.work_s + waiting_s)
             case events.LoadRelease() | events.KeepRelease() | events.DropModel():
                 self._releases.submit(instruction)
             case events.KeepLimits():  # here, because the loader's thread may be in a long download

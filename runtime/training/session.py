@@ -40,7 +40,7 @@ from drlctl.runtime.messages import (
     WeightsQuery,
 )
 from drlctl.runtime.training.common.invitations import RENEW_S, Terms, sign_invitation
-from drlctl.runtime.training.common.pace import PATIENCE_ROUNDS
+from drlctl.runtime.training.common.reply_times import PATIENCE_ROUNDS
 from drlctl.runtime.training.exchanges import fetch_weights, invite_devices, send_weights
 from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, AssignedRole
 from drlctl.runtime.transport.session import Session

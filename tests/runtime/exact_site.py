@@ -46,7 +46,7 @@ class ExactSite(Network):
         """All messages between nodes."""
         self.started: defaultdict[str, list[int]] = defaultdict(list)
         """Tier -> the requests whose jobs it has started."""
-        self.pace = 1.0
+        self.slowdown = 1.0
         """How many times as long as expected all jobs take."""
         self._policy = policy
         self._has_cloud = has_cloud
@@ -68,7 +68,7 @@ class ExactSite(Network):
 
     def time_run(self, name: str, run: Run) -> float:
         self.started[name].append(run.request_id)
-        return self.pace * run.slowdown * run.scale * self._manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
+        return self.slowdown * run.slowdown * run.scale * self._manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
 
     def time_message(self, send: Send) -> float:
         self.messages.append(send.message)

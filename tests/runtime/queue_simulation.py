@@ -29,7 +29,7 @@ def run(request_id: int) -> Run:
 
 
 class OneModelQueue(TenantQueue):
-    """The queue for one model at pace 1. A batch pays 40 % of a job's time only once."""
+    """The queue for one model at slowdown 1. A batch pays 40 % of a job's time only once."""
 
     def __init__(
         self,

@@ -104,7 +104,7 @@ def compute_work_s(world: World, attempt: SimulatedAttempt) -> float:
 
 
 def expect_work_s(world: World, attempt: SimulatedAttempt) -> float:
-    """The duration that a node expects of an attempt's job, at pace 1."""
+    """The duration that a node expects of an attempt's job, at slowdown 1."""
     demand = world.demands[attempt.path]
     decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(world, attempt.tier, attempt.more_bytes)
     return world.nodes[attempt.node].time_factor * (demand.reference_s[attempt.tier] + decode_s)

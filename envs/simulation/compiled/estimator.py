@@ -39,8 +39,8 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     if demand.has_stages[attempt.tier]:
         node = world.nodes[attempt.node]
         job_s = attempts.expect_work_s(world, attempt)
-        estimate.local_s = workers.estimate_pace(node, now_s) * job_s
-        estimate.least_s = workers.estimate_least_pace(node, now_s) * job_s
+        estimate.local_s = workers.estimate_slowdown(node, now_s) * job_s
+        estimate.least_s = workers.estimate_least_slowdown(node, now_s) * job_s
         ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + ahead_device_s + estimate.local_s
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
@@ -89,8 +89,8 @@ def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tupl
         return 0.0, 0.0
     is_next = tier == EDGE or hop.leads_to_cloud
     server = world.nodes[hop.upper if is_next else -1]
-    pace = hop.queue.pace if is_next else hop.above.cloud.pace
-    work_s = world.demands[attempt.path].reference_s[tier] * server.time_factor * pace
+    slowdown = hop.queue.slowdown if is_next else hop.above.cloud.slowdown
+    work_s = world.demands[attempt.path].reference_s[tier] * server.time_factor * slowdown
     return work_s, work_s / server.cores
 
 

@@ -95,7 +95,7 @@ def estimate_backup_s(world: World, request: SimulatedRequest) -> float:
 
 def _estimate_slowdown(world: World, request: SimulatedRequest) -> float:
     node = world.nodes[request.node]
-    return workers.estimate_pace(node, world.env.now_s) * node.time_factor
+    return workers.estimate_slowdown(node, world.env.now_s) * node.time_factor
 
 
 def suspect(world: World, request: SimulatedRequest) -> None:

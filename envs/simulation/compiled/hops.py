@@ -332,7 +332,7 @@ def copy_queue(source: QueueReport, target: QueueReport) -> None:
     """Copy a report."""
     target.backlog_s = source.backlog_s
     target.num_waiting = source.num_waiting
-    target.pace = source.pace
+    target.slowdown = source.slowdown
 
 
 def _copy_above(source: AboveReport, target: AboveReport) -> None:

@@ -30,7 +30,7 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     _note_arrival(world, hop, attempt)
     # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part of the other senders from both.
     demand = world.demands[attempt.path]
-    load_s = workers.estimate_pace(server, event.at_s) * server.time_factor * demand.reference_s[server.tier] / server.cores
+    load_s = workers.estimate_slowdown(server, event.at_s) * server.time_factor * demand.reference_s[server.tier] / server.cores
     server.offered_s += load_s
     hop.counted_s += load_s
     stay_s = workers.estimate_wait_s(world, hop.upper, math.inf) + load_s if load_s else 0.0
@@ -60,7 +60,7 @@ def on_background(world: World, edge: int) -> None:
     server = world.nodes[edge]
     env.next_background += 1
     work_s = env.constants.background_s * server.time_factor
-    server.offered_s += workers.estimate_pace(server, env.now_s) * work_s / server.cores
+    server.offered_s += workers.estimate_slowdown(server, env.now_s) * work_s / server.cores
     workers.offer_job(world, edge, NONE, work_s, work_s, env.now_s + BACKGROUND_BUDGET_S, 0.0)
 
 
@@ -102,7 +102,7 @@ def _send_with_receipt(world: World, index: int, kind: int, request: int) -> Sch
     hop.first_arrival = NONE
     message.queue.backlog_s = workers.estimate_wait_s(world, hop.upper, math.inf)
     message.queue.num_waiting = server.num_waiting
-    message.queue.pace = workers.estimate_least_pace(server, world.env.now_s)
+    message.queue.slowdown = workers.estimate_least_slowdown(server, world.env.now_s)
     return message
 
 

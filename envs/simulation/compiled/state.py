@@ -224,11 +224,11 @@ class QueuedJob:
     """The job's duration if it is alone on its node."""
     expected_s: float
     paced_s: float
-    """`expected_s` at the pace that the node had when it accepted the job."""
+    """`expected_s` at the slowdown that the node had when it accepted the job."""
     expires_at_s: float
     due_at_s: float
     """The deadline, less the time that the request needs after this job."""
-    updates_pace: bool
+    updates_slowdown: bool
     is_cancelled: bool
     started_at_s: float
     done_at_s: float
@@ -258,10 +258,10 @@ class NodeWorkers:
     """Jobs that wait or run, and are not cancelled."""
     waiting_s: float = 0.0
     """The expected duration of the jobs that wait."""
-    pace: float = 1.0
-    latest_pace: float = 1.0
+    slowdown: float = 1.0
+    latest_slowdown: float = 1.0
     paced_at_s: float = -math.inf
-    """The state of `Pace` (runtime/core/admission.py)."""
+    """The state of `SlowdownEstimate` (runtime/core/admission.py)."""
     expires_at_s: float = math.inf
     """On a server, no request times out before this."""
     done_at_s: float = math.inf
@@ -286,7 +286,7 @@ class QueueReport:
 
     backlog_s: float = 0.0
     num_waiting: int = 0
-    pace: float = 1.0
+    slowdown: float = 1.0
 
 
 @dataclass(slots=True)

@@ -19,14 +19,14 @@ from drlctl.envs.simulation.compiled.state import NONE, TRAINER, Environment, No
 from drlctl.runtime.core.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 
 
-def estimate_pace(workers: NodeWorkers, now_s: float) -> float:
+def estimate_slowdown(workers: NodeWorkers, now_s: float) -> float:
     """The recent duration of a node's jobs, relative to the expected one."""
-    return workers.pace if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+    return workers.slowdown if now_s - workers.paced_at_s <= CURRENT_S else 1.0
 
 
-def estimate_least_pace(workers: NodeWorkers, now_s: float) -> float:
-    """An optimistic estimate of the pace, on which refusals are based."""
-    return min(workers.pace, workers.latest_pace) if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+def estimate_least_slowdown(workers: NodeWorkers, now_s: float) -> float:
+    """An optimistic estimate of the slowdown, on which refusals are based."""
+    return min(workers.slowdown, workers.latest_slowdown) if now_s - workers.paced_at_s <= CURRENT_S else 1.0
 
 
 def estimate_wait_s(world: World, node: int, expires_at_s: float) -> float:
@@ -36,7 +36,7 @@ def estimate_wait_s(world: World, node: int, expires_at_s: float) -> float:
     num_idle = workers.cores - workers.num_running
     if workers.num_waiting < num_idle:
         return 0.0
-    pace = estimate_pace(workers, now_s)
+    slowdown = estimate_slowdown(workers, now_s)
     ahead_s = _find_turn(world, node, expires_at_s)[1]
     free_in_s = math.inf
     if num_idle:  # each idle worker is about to take a waiting job of the mean duration
@@ -44,7 +44,7 @@ def estimate_wait_s(world: World, node: int, expires_at_s: float) -> float:
         ahead_s -= num_idle * free_in_s
     for turn in range(workers.first - workers.num_running, workers.first):
         job = get_job(world, node, turn)
-        free_in_s = min(free_in_s, 0.0 if job.is_cancelled else pace * job.expected_s - (now_s - job.started_at_s))
+        free_in_s = min(free_in_s, 0.0 if job.is_cancelled else slowdown * job.expected_s - (now_s - job.started_at_s))
     return max(0.0, free_in_s) + max(0.0, ahead_s) / workers.cores
 
 
@@ -64,7 +64,7 @@ def offer_job(world: World, node: int, attempt: int, work_s: float, expected_s: 
     """Queue a job whose request needs `remainder_s` after it. False if the node refuses it."""
     env = world.env
     workers = world.nodes[node]
-    slack_s = expires_at_s - remainder_s - env.now_s - estimate_least_pace(workers, env.now_s) * expected_s
+    slack_s = expires_at_s - remainder_s - env.now_s - estimate_least_slowdown(workers, env.now_s) * expected_s
     if workers.num_waiting >= workers.max_waiting or estimate_wait_s(world, node, expires_at_s) > compute_max_wait_s(slack_s):
         return False
     if not (workers.num_running or workers.num_waiting):
@@ -76,11 +76,11 @@ def offer_job(world: World, node: int, attempt: int, work_s: float, expected_s: 
     job.attempt = attempt
     job.work_s = work_s
     job.expected_s = expected_s
-    job.paced_s = estimate_pace(workers, env.now_s) * expected_s
+    job.paced_s = estimate_slowdown(workers, env.now_s) * expected_s
     job.expires_at_s = expires_at_s
     job.due_at_s = expires_at_s - remainder_s
     job.is_cancelled = False
-    job.updates_pace = expected_s > 0 and (attempt == NONE or world.demands[world.attempts[attempt].path].has_stages[workers.tier] > 0)
+    job.updates_slowdown = expected_s > 0 and (attempt == NONE or world.demands[world.attempts[attempt].path].has_stages[workers.tier] > 0)
     workers.num_waiting += 1
     workers.num_wanted += 1
     workers.waiting_s += job.paced_s
@@ -104,7 +104,7 @@ def start_or_drop(world: World, node: int) -> int:
     env = world.env
     workers = world.nodes[node]
     job = get_job(world, node, workers.first)
-    done_at_s = env.now_s + estimate_least_pace(workers, env.now_s) * job.expected_s
+    done_at_s = env.now_s + estimate_least_slowdown(workers, env.now_s) * job.expected_s
     if env.now_s >= job.expires_at_s or done_at_s > job.due_at_s + ROUNDING_S:
         attempt = job.attempt
         _drop(world, node, workers.first)
@@ -166,9 +166,9 @@ def finish_job(world: World, node: int) -> int:
     if attempt != NONE:
         world.attempts[attempt].busy_s = took_s
     # A job that was cut short shows only that the node is at least this slow.
-    if job.updates_pace and (not job.is_cancelled or took_s > workers.pace * job.expected_s):
-        workers.latest_pace = took_s / job.expected_s
-        workers.pace *= 1 + SMOOTHING * min(workers.latest_pace / workers.pace - 1, 1.0)
+    if job.updates_slowdown and (not job.is_cancelled or took_s > workers.slowdown * job.expected_s):
+        workers.latest_slowdown = took_s / job.expected_s
+        workers.slowdown *= 1 + SMOOTHING * min(workers.latest_slowdown / workers.slowdown - 1, 1.0)
         workers.paced_at_s = job.done_at_s
     workers.num_wanted -= not job.is_cancelled
     workers.num_running -= 1

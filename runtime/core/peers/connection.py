@@ -3,7 +3,7 @@
     this node sends    the peer answers    this node learns
     Ping               Pong                the round-trip time, and the telemetry of the peer and of the nodes above it
     Ping with PROBE    Pong                the rate up, while no other payload measures it
-    Work               Result or Failure   the peer's backlog and pace, and the rate down if the response is large
+    Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the response is large
 
 Each of these answers has a Receipt, which tells when earlier Work has arrived. That gives the rate up without a message of its own.
 
@@ -324,7 +324,7 @@ class Connection:
             node,
             backlog_s=receipt.backlog_s,
             num_waiting=receipt.num_waiting,
-            pace=receipt.pace,
+            slowdown=receipt.slowdown,
             capacities=receipt.capacities,
         )
 

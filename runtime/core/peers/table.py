@@ -56,7 +56,7 @@ class Peer:
     """What a node knows about one peer."""
 
     connection: Connection
-    """Whether it is reachable, the speed of its link, and its latest reports: backlog, pace and versions of models."""
+    """Whether it is reachable, the speed of its link, and its latest reports: backlog, slowdown and versions of models."""
     attempts: dict[int, Attempt] = field(default_factory=dict)
     """The unfinished attempts that it has, or will get after this node's own stages, by local id. Each holds a share of its credits."""
     abandoned: dict[int, int] = field(default_factory=dict)

@@ -15,11 +15,11 @@ from collections.abc import Callable, Sequence
 from drlctl.runtime.core.queue.fair_queue import Waiting
 
 EstimateEnd = Callable[[float], float]
-"""Work in seconds at pace 1 -> when it would end if it started now."""
+"""Work in seconds at slowdown 1 -> when it would end if it started now."""
 
 
 def sum_work_s(batch: Sequence[Waiting]) -> float:
-    """The time of a batch at pace 1. Only its first job pays the fixed part."""
+    """The time of a batch at slowdown 1. Only its first job pays the fixed part."""
     return batch[0].fixed_s + sum([item.work_s - item.fixed_s for item in batch])
 
 
@@ -69,9 +69,9 @@ def is_holding_back(batch: Sequence[Waiting], waiting: Sequence[Waiting], end_of
     return num_late > len(batch) or len(gather(others, math.inf, end_of)) > len(batch)
 
 
-def compute_hold_until_s(batch: Sequence[Waiting], max_hold_s: float, pace: float) -> float:
+def compute_hold_until_s(batch: Sequence[Waiting], max_hold_s: float, slowdown: float) -> float:
     """Until when a batch may wait for another job, so that it still meets its deadlines with it."""
     if not max_hold_s or len(batch) >= batch[0].capacity.max_batch:
         return -math.inf
-    latest_at_s = min(item.due_at_s for item in batch) - pace * sum_work_s([*batch, batch[0]])
+    latest_at_s = min(item.due_at_s for item in batch) - slowdown * sum_work_s([*batch, batch[0]])
     return min(min(item.offered_at_s for item in batch) + max_hold_s, latest_at_s)

@@ -2,10 +2,10 @@
 
 One curve describes a CPU, an accelerator and a backend:
 
-    latency = pace * work + serial_fraction * competing work
+    latency = slowdown * work + serial_fraction * competing work
 
 `work` is the reference time of a job or a batch (runtime/inference/batching.py). Jobs that run
-alone measure the pace. Jobs that overlap measure the serial fraction, so time spent waiting for
+alone measure the slowdown. Jobs that overlap measure the serial fraction, so time spent waiting for
 another job never counts as slowness. It is near 0 for independent cores, and near 1 for a GPU.
 
 By Amdahl's law, concurrency raises the throughput at most 1 / serial_fraction times. That sets the
@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from drlctl.runtime.core.admission import SMOOTHING, Pace
+from drlctl.runtime.core.admission import SMOOTHING, SlowdownEstimate
 from drlctl.runtime.core.node_spec import HostedModel, HostedModels, NodeSpec
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.providers import BACKEND, CPU
@@ -52,7 +52,7 @@ class Capacity:
         self.max_workers = max_workers
         self.num_workers = max_workers if self.is_cpu else min(HEADROOM, max_workers)
         self.serial_fraction = 0.0 if provider in (CPU, BACKEND) else 1.0
-        self.pace = Pace(is_fixed)
+        self.slowdown = SlowdownEstimate(is_fixed)
         self.speed = UNMEASURED
         self.max_batch = 1
         self.fixed_fraction = 0.0
@@ -61,8 +61,8 @@ class Capacity:
         """The time in which the CPU prepares a job's input, while an accelerator is free for others."""
         self.computing_share = 1.0
         """The share of a job's time that remains."""
-        self._lone_pace = 1.0
-        """The best recent pace of lone jobs. Overlapping jobs can push `pace` above it."""
+        self._lone_slowdown = 1.0
+        """The best recent slowdown of lone jobs. Overlapping jobs can push `slowdown` above it."""
         self._retest_at_s = math.inf
         self._stalled_at_s = -math.inf
 
@@ -89,8 +89,8 @@ class Capacity:
             # Until jobs have overlapped, expect that they lose their threads when all cores are busy.
             self.serial_fraction = min(max(0.0, speed.speedup - 1) / (self.max_workers - 1), 1.0)
         self.speed = speed
-        self.pace.assume(speed.slowdown)
-        self._lone_pace = speed.slowdown
+        self.slowdown.assume(speed.slowdown)
+        self._lone_slowdown = speed.slowdown
 
     def needs_retest(self, at_s: float) -> bool:
         """Whether the next job should have the machine to itself.
@@ -102,16 +102,16 @@ class Capacity:
 
     def add_lone(self, took_s: float, work_s: float, at_s: float) -> None:
         """Learn from a job that had the machine to itself."""
-        self.pace.add(took_s, work_s, at_s)
-        self._lone_pace = min(took_s / work_s, self.pace.last, (1 + SMOOTHING) * self._lone_pace)
-        self._retest_at_s = at_s + max(RETEST_S, RETEST_JOBS * self.parallelism * self.pace.last * work_s)
+        self.slowdown.add(took_s, work_s, at_s)
+        self._lone_slowdown = min(took_s / work_s, self.slowdown.last, (1 + SMOOTHING) * self._lone_slowdown)
+        self._retest_at_s = at_s + max(RETEST_S, RETEST_JOBS * self.parallelism * self.slowdown.last * work_s)
 
     def add_overlapping(self, took_s: float, work_s: float, competing_s: float, at_s: float) -> None:
         """Learn from a job that started beside `competing_s` seconds of other work.
 
         The update is a normalised least-mean-squares step. Its error is clipped, because hosts stall.
         """
-        alone_s = self.pace.estimate(at_s) * work_s
+        alone_s = self.slowdown.estimate(at_s) * work_s
         expected_s = alone_s + self.serial_fraction * competing_s
         if took_s > STALL_FACTOR * expected_s:
             if at_s - took_s < self._stalled_at_s:
@@ -124,14 +124,14 @@ class Capacity:
         step = SMOOTHING * error_s * competing_s / scale
         fraction = self.serial_fraction + step
 
-        # The pace takes the errors that no amount of waiting explains. Fast jobs first take back
-        # what slow ones have added to it. Otherwise noise alone would keep raising the pace, and a
+        # The slowdown takes the errors that no amount of waiting explains. Fast jobs first take back
+        # what slow ones have added to it. Otherwise noise alone would keep raising the slowdown, and a
         # serial accelerator would look like a slow parallel one.
-        has_excess = self.serial_fraction == 1 and self.pace.estimate(at_s) > self._lone_pace
+        has_excess = self.serial_fraction == 1 and self.slowdown.estimate(at_s) > self._lone_slowdown
         if has_excess or not 0 <= fraction <= 1:
-            self.pace.add(alone_s * took_s / expected_s, work_s, at_s)
+            self.slowdown.add(alone_s * took_s / expected_s, work_s, at_s)
         else:
-            self.pace.confirm(error_s / expected_s, at_s)
+            self.slowdown.confirm(error_s / expected_s, at_s)
         if not has_excess:
             self.serial_fraction = min(max(fraction, 0.0), 1.0)
         if self._retest_at_s == math.inf:
@@ -141,7 +141,7 @@ class Capacity:
         """Learn from the time that a job has spent on decoding."""
         if self.is_cpu:
             return
-        share = max(1 - decoding_s / (self.pace.last * work_s), 1 / self.max_workers)
+        share = max(1 - decoding_s / (self.slowdown.last * work_s), 1 / self.max_workers)
         self.computing_share += SMOOTHING * (share - self.computing_share)
         self.decoding_s += SMOOTHING * (decoding_s - self.decoding_s)
 
@@ -156,7 +156,7 @@ class Capacity:
         """What downstream nodes need to estimate their attempts."""
         batch_factor = estimate_batch_s(1.0, self.fixed_fraction, self.max_batch)
         return CapacityReport(
-            pace=self.pace.estimate_least(at_s),
+            slowdown=self.slowdown.estimate_least(at_s),
             busy_factor=limit_slowdown(self.contention * batch_factor),
             num_slots=self.num_workers * self.max_batch,
             pressure=pressure,

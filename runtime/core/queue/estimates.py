@@ -21,9 +21,9 @@ MAX_ANSWER_SIZES = 1024
 
 
 def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tuple[float, float]:
-    """Seconds at pace 1 for a tier's stages of a request, and for decoding its image file there.
+    """Seconds at slowdown 1 for a tier's stages of a request, and for decoding its image file there.
 
-    A pace refers to the full model. So the reference times are weighted by how much slower the
+    A slowdown refers to the full model. So the reference times are weighted by how much slower the
     machine is for this variant, and for decoding, which an accelerator does not help with.
     """
     variant = plan.decision.variant

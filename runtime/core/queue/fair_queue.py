@@ -61,7 +61,7 @@ class Waiting(msgspec.Struct, eq=False, kw_only=True):
     job: Run
     capacity: Capacity
     work_s: float
-    """Its time alone at pace 1."""
+    """Its time alone at slowdown 1."""
     fixed_s: float = 0.0
     """The part of `work_s` that a batch pays only once."""
     member: str = ""

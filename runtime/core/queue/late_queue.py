@@ -57,7 +57,7 @@ class LateQueue:
         item = min(harmless, key=lambda each: (each.member <= self._last_member, each.member))
         self._last_member = item.member
         self.jobs.remove(item)
-        duration_s = item.capacity.pace.estimate(at_s) * item.work_s
+        duration_s = item.capacity.slowdown.estimate(at_s) * item.work_s
         self._trickle_at_s = max(self._trickle_at_s, at_s + duration_s / TRICKLE_SHARE)
         return item
 
@@ -70,5 +70,5 @@ class LateQueue:
             return delay_s <= SLACK_SHARE * self._slack_s
 
         num_spare = capacity.parallelism - len(pool.busy)
-        duration_s = capacity.pace.estimate(at_s) * item.work_s
+        duration_s = capacity.slowdown.estimate(at_s) * item.work_s
         return num_spare > 1 or (num_spare == 1 and duration_s <= SLACK_SHARE * self._slack_s)

@@ -73,7 +73,7 @@ class MemberQueue:
             return entitled  # the urgent job is late because of its own member's load
 
         wait_s = at_s - entitled.offered_at_s + urgent.expected_s / urgent.capacity.num_workers
-        slack_s = entitled.due_at_s - entitled.offered_at_s - entitled.capacity.pace.last * entitled.work_s
+        slack_s = entitled.due_at_s - entitled.offered_at_s - entitled.capacity.slowdown.last * entitled.work_s
         return urgent if wait_s < min(YIELD_SHARE * slack_s, MAX_YIELD_S) else entitled
 
     def _count(self, member: str) -> int:

@@ -41,7 +41,7 @@ SINGLE_THREAD_RESERVE = 1.5
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long.
 
-Otherwise the pace would never show that jobs take longer than the SLO, and each job would preempt the one before it.
+Otherwise the slowdown would never show that jobs take longer than the SLO, and each job would preempt the one before it.
 """
 
 
@@ -85,8 +85,8 @@ class Scheduler:
         """Queue this node's stages of an attempt. Returns None if they are accepted."""
         request = attempt.request
         item = self._make_waiting(attempt, at_s)
-        needed_s = item.capacity.pace.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
-        # The queue tries a job if its pace is stale. A request with an SLO would then preempt the late work that measures the pace.
+        needed_s = item.capacity.slowdown.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
+        # The queue tries a job if its slowdown is stale. A request with an SLO would then preempt the late work that measures the slowdown.
         if request.due_at_s < request.expires_at_s and self._spec.tenancy.admission:
             refusal = refuse_if_late(0.0, needed_s, request.due_at_s - at_s)
             if refusal is not None:
@@ -225,7 +225,7 @@ class Scheduler:
             if not (request := attempt.request).is_late:
                 job.late_at_s = max(job.late_at_s, request.due_at_s if request.due_at_s < request.expires_at_s else math.inf)
         if not self._spec.has_fixed_times:
-            expected_s = capacity.pace.last * busy.work_s + capacity.serial_fraction * busy.competing_s
+            expected_s = capacity.slowdown.last * busy.work_s + capacity.serial_fraction * busy.competing_s
             job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * expected_s
             # An accelerator would finish a preempted job anyway, and then compute it again.
             job.late_at_s = min(job.late_at_s, job.stuck_at_s) if capacity.is_cpu else job.stuck_at_s
@@ -287,13 +287,13 @@ class Scheduler:
         took_s = at_s - busy.started_at_s
         if busy.has_overlapped and not capacity.is_cpu:
             for attempt in job.attempts.values():
-                attempt.inner_wait_s = max(0.0, took_s - capacity.pace.estimate(at_s) * busy.work_s)
+                attempt.inner_wait_s = max(0.0, took_s - capacity.slowdown.estimate(at_s) * busy.work_s)
 
         # A job that was cut short shows only that the node is at least this slow.
         if job.is_stopping or first_row.error:
             is_preempted = job.is_stopping and job.attempts and first_row.error
-            pace = capacity.pace.estimate(at_s) if is_preempted else capacity.pace.last
-            if took_s <= pace * busy.work_s + capacity.serial_fraction * busy.competing_s:
+            slowdown = capacity.slowdown.estimate(at_s) if is_preempted else capacity.slowdown.last
+            if took_s <= slowdown * busy.work_s + capacity.serial_fraction * busy.competing_s:
                 return
             if is_preempted:
                 took_s *= PREEMPTED_FACTOR
@@ -328,14 +328,14 @@ class Scheduler:
         return bool(self.running)
 
     def estimate_work_s(self, request: Request, plan: Plan) -> float:
-        """Seconds for this node's stages of a request, with the decoding of an image file, at pace 1 and without a batch."""
+        """Seconds for this node's stages of a request, with the decoding of an image file, at slowdown 1 and without a batch."""
         speed = self.capacities.find(request.hosted).speed
         return self._spec.slowdown * sum(estimate_work(request, plan, self._tier, speed))
 
     def estimate_s(self, request: Request, plan: Plan, at_s: float) -> float:
-        """The same at the present pace."""
-        pace = self.capacities.find(request.hosted).pace
-        return pace.estimate(at_s) * self.estimate_work_s(request, plan)
+        """The same at the present slowdown."""
+        slowdown = self.capacities.find(request.hosted).slowdown
+        return slowdown.estimate(at_s) * self.estimate_work_s(request, plan)
 
     def estimate_wait_s(self, request: Request, at_s: float) -> float:
         """Expected seconds until a job of this request would start."""
@@ -345,7 +345,7 @@ class Scheduler:
         if request.is_late:
             running = [job.worker for job in self.running.values() if job.late_at_s <= at_s]
             late: list[BusyWorker | Waiting] = [*running, *self.queue.late.jobs]
-            late_s = sum([each.capacity.pace.estimate(at_s) * each.work_s for each in late])
+            late_s = sum([each.capacity.slowdown.estimate(at_s) * each.work_s for each in late])
             wait_s += late_s / self.pool.num_workers
         return wait_s
 
@@ -368,10 +368,10 @@ class Scheduler:
         last = self._last_measured
         if last is None or last.capacity is not capacity:
             return 0.0
-        pace = capacity.pace
-        if not (self.running or pace.estimate_least(at_s)):
+        slowdown = capacity.slowdown
+        if not (self.running or slowdown.estimate_least(at_s)):
             return 0.0
-        return max(0.0, pace.last * (1 + pace.deviation) - pace.usual) * last.work_s
+        return max(0.0, slowdown.last * (1 + slowdown.deviation) - slowdown.usual) * last.work_s
 
 
 def _needs_threads(job: _RunningJob, at_s: float) -> bool:
@@ -379,7 +379,7 @@ def _needs_threads(job: _RunningJob, at_s: float) -> bool:
     capacity = job.worker.capacity
     if capacity.speed.speedup == 1:
         return False
-    single_s = capacity.speed.speedup * capacity.pace.estimate(at_s) * job.worker.work_s
+    single_s = capacity.speed.speedup * capacity.slowdown.estimate(at_s) * job.worker.work_s
     return any(at_s + SINGLE_THREAD_RESERVE * single_s > each.request.due_at_s for each in job.attempts.values())
 
 

@@ -73,7 +73,7 @@ class TenantQueue:
     def offer(self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False) -> Refusal | None:
         """Queue a job. Returns None if it is accepted. `overtaken`: the ids of requests that it passes."""
         at_s = item.offered_at_s
-        alone_s = item.capacity.pace.estimate(at_s) * item.work_s
+        alone_s = item.capacity.slowdown.estimate(at_s) * item.work_s
         if item.tenant not in self._tenants:
             text = f"tenant {item.tenant!r} does not exist; this node has {sorted(self._tenants)}"
             return Refusal(reason="unknown_tenant", message=text)
@@ -130,8 +130,8 @@ class TenantQueue:
             return []
 
         work_s = batcher.sum_work_s(batch)
-        pace = lead.capacity.pace.estimate(at_s)
-        self._fair.serve(batch, pace * work_s * lead.capacity.contention)
+        slowdown = lead.capacity.slowdown.estimate(at_s)
+        self._fair.serve(batch, slowdown * work_s * lead.capacity.contention)
         self.pool.start(lead.capacity, work_s, at_s)
         return [item.job for item in batch]
 
@@ -206,11 +206,11 @@ class TenantQueue:
         if left_s == math.inf or not self._admission:
             return None
         wait_s = self.estimate_wait_s(item.tenant, at_s, item.expires_at_s, overtaken, item.member)
-        pace = item.capacity.pace.estimate_least(at_s)
-        # Without a recent measurement the pace may be 0. Only a job that need not wait profits, and shows if the node has become faster.
-        if wait_s and not pace:
-            pace = item.capacity.pace.usual
-        return refuse_if_late(wait_s, pace * item.work_s, left_s)
+        slowdown = item.capacity.slowdown.estimate_least(at_s)
+        # Without a recent measurement the slowdown may be 0. Only a job that need not wait profits, and shows if the node has become faster.
+        if wait_s and not slowdown:
+            slowdown = item.capacity.slowdown.usual
+        return refuse_if_late(wait_s, slowdown * item.work_s, left_s)
 
     def _make_room(self, item: Waiting, *, is_late: bool) -> Refusal | None:
         """If a limit on waiting jobs is reached, drop a job of a member that has more, or refuse.
@@ -272,7 +272,7 @@ class TenantQueue:
         interference_s = self.pool.estimate_interference_s(item.capacity, item.work_s, at_s)
         if not interference_s:
             return False
-        latest_at_s = item.due_at_s - item.capacity.pace.estimate(at_s) * item.work_s
+        latest_at_s = item.due_at_s - item.capacity.slowdown.estimate(at_s) * item.work_s
         slack_s = latest_at_s - item.offered_at_s
         share = CPU_INTERFERENCE_SHARE if item.capacity.is_cpu else INTERFERENCE_SHARE
         return at_s < latest_at_s and interference_s > share * slack_s
@@ -298,14 +298,14 @@ class TenantQueue:
         until_s = self.pool.find_batch_start_s(capacity, batcher.sum_work_s(batch), at_s)
         if len(batch) < self.num_waiting:
             return until_s
-        pace = capacity.pace.estimate(at_s)
-        return max(until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, pace))
+        slowdown = capacity.slowdown.estimate(at_s)
+        return max(until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, slowdown))
 
     def _estimate_end_s(self, capacity: Capacity, at_s: float, deviations: float, work_s: float) -> float:
         """When work that starts now will have ended, with a reserve."""
         interference_s = self.pool.estimate_interference_s(capacity, work_s, at_s)
-        duration_s = capacity.pace.estimate(at_s) * work_s + interference_s
-        return at_s + duration_s * (1 + deviations * capacity.pace.deviation)
+        duration_s = capacity.slowdown.estimate(at_s) * work_s + interference_s
+        return at_s + duration_s * (1 + deviations * capacity.slowdown.deviation)
 
     def _is_too_late(self, item: Waiting, at_s: float) -> bool:
         if at_s >= item.expires_at_s:
@@ -320,7 +320,7 @@ class TenantQueue:
                 return False
             if self._is_overbooked(at_s):
                 return True
-        least_s = capacity.pace.estimate_least(at_s) * item.work_s
+        least_s = capacity.slowdown.estimate_least(at_s) * item.work_s
         interference_s = self.pool.estimate_interference_s(capacity, item.work_s, at_s)
         return at_s + least_s + interference_s > item.due_at_s + ROUNDING_S
 
@@ -342,12 +342,12 @@ class TenantQueue:
     def _is_overbooked(self, at_s: float) -> bool:
         """Whether the job with the latest deadline is at risk if all others run before it."""
         last = max(self._fair.jobs.values(), key=lambda each: each.due_at_s)
-        needed_s = self.backlog_s(at_s) + last.capacity.pace.estimate(at_s) * last.work_s
+        needed_s = self.backlog_s(at_s) + last.capacity.slowdown.estimate(at_s) * last.work_s
         return at_s + needed_s > last.due_at_s
 
     def _start_late(self, at_s: float) -> list[Run]:
         while (item := self.late.take_next(self.pool, at_s)) is not None:
-            needed_s = LATE_RESERVE * item.capacity.pace.estimate(at_s) * item.work_s
+            needed_s = LATE_RESERVE * item.capacity.slowdown.estimate(at_s) * item.work_s
             if self.late.jobs and self._admission and at_s + needed_s > item.due_at_s:
                 self.dropped.append(item.job)
             else:

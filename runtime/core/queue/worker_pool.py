@@ -19,7 +19,7 @@ HANDOVER_S = 0.002
 
 @dataclass(slots=True)
 class BusyWorker:
-    """A worker with a job or a batch, which takes `work_s` at pace 1."""
+    """A worker with a job or a batch, which takes `work_s` at slowdown 1."""
 
     capacity: Capacity
     work_s: float
@@ -65,7 +65,7 @@ class WorkerPool:
     def start(self, capacity: Capacity, work_s: float, at_s: float) -> None:
         """Give the idle worker a job."""
         competing_s = self._sum_competing_s(capacity, work_s, at_s)
-        alone_s = capacity.pace.estimate(at_s) * work_s
+        alone_s = capacity.slowdown.estimate(at_s) * work_s
         is_in_turn = capacity.max_batch > 1 and self.find_batch_start_s(capacity, work_s, at_s) <= at_s
         has_overlapped = competing_s > OVERLAP_SHARE * alone_s and (capacity.is_cpu or not is_in_turn)
         for other in self.busy.values():
@@ -95,7 +95,7 @@ class WorkerPool:
     def _measure_competing_s(self, job: BusyWorker, took_s: float, at_s: float) -> float:
         """The time that a job would have lost on a machine without any parallelism."""
         capacity = job.capacity
-        alone_s = capacity.pace.estimate(at_s) * job.work_s
+        alone_s = capacity.slowdown.estimate(at_s) * job.work_s
         worker_time_s = self._count_worker_time_s(at_s) - job.worker_time_s
         concurrency = worker_time_s / (at_s - job.started_at_s)
         if_shared_s = max(0.0, concurrency * capacity.computing_share - 1) * alone_s
@@ -135,11 +135,11 @@ class WorkerPool:
         if not others:
             return 0.0
         if capacity.is_cpu:  # each other job competes for as long as this one runs
-            return len(others) * capacity.pace.estimate(at_s) * work_s
+            return len(others) * capacity.slowdown.estimate(at_s) * work_s
 
         free_at_s = self._advanced_at_s
         for each in others:
-            alone_s = each.capacity.pace.estimate(at_s) * each.work_s
+            alone_s = each.capacity.slowdown.estimate(at_s) * each.work_s
             computing_s = max(0.0, alone_s - each.capacity.decoding_s)
             free_at_s = max(at_s, each.started_at_s + alone_s, free_at_s + computing_s)
         return max(0.0, free_at_s - at_s - capacity.decoding_s)
@@ -156,7 +156,7 @@ class WorkerPool:
         if capacity.is_cpu or capacity.serial_fraction < SERIAL_FROM:
             return -math.inf
         # Enough overlap remains to notice a machine that can compute several jobs at once.
-        lead_s = max(LEAD_S, 2 * OVERLAP_SHARE * capacity.pace.estimate(at_s) * work_s)
+        lead_s = max(LEAD_S, 2 * OVERLAP_SHARE * capacity.slowdown.estimate(at_s) * work_s)
         return self.find_batch_start_s(capacity, work_s, at_s) - lead_s
 
     def estimate_wait_s(self, ahead_s: float, num_waiting: int, at_s: float) -> float:
@@ -185,14 +185,14 @@ class WorkerPool:
 def _estimate_duration_s(job: BusyWorker, at_s: float) -> float:
     """The expected time from a job's start to its end."""
     capacity = job.capacity
-    return capacity.pace.estimate(at_s) * job.work_s + capacity.serial_fraction * job.competing_s
+    return capacity.slowdown.estimate(at_s) * job.work_s + capacity.serial_fraction * job.competing_s
 
 
 def _estimate_overrun(job: BusyWorker, at_s: float) -> float:
     if job.gives_way:
         return 1.0
     running_s = at_s - job.started_at_s
-    return job.capacity.pace.estimate_overrun(running_s, _estimate_duration_s(job, at_s))
+    return job.capacity.slowdown.estimate_overrun(running_s, _estimate_duration_s(job, at_s))
 
 
 def _estimate_rest_s(job: BusyWorker, overrun: float, at_s: float) -> float:
@@ -200,4 +200,4 @@ def _estimate_rest_s(job: BusyWorker, overrun: float, at_s: float) -> float:
     if job.gives_way:
         return 0.0
     duration_s = overrun * _estimate_duration_s(job, at_s)
-    return max(0.0, job.started_at_s + duration_s - at_s) + job.capacity.pace.deviation * duration_s
+    return max(0.0, job.started_at_s + duration_s - at_s) + job.capacity.slowdown.deviation * duration_s

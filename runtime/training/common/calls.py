@@ -22,8 +22,8 @@ from drlctl.runtime.core.events import Received, TrainingResult
 from drlctl.runtime.errors import DrlctlError, RoundFailed
 from drlctl.runtime.messages import Call, CallId, Contribution, FitStart, Join, Reply
 from drlctl.runtime.training.common.coroutines import Coroutines, Routine, wait_until
-from drlctl.runtime.training.common.pace import Pace
 from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.reply_times import ReplyTimes
 from drlctl.runtime.training.common.tasks import CancelTask, Computation, Prepared
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.retry import RetransmissionTimer
@@ -77,7 +77,7 @@ class JoinedClient:
     """Time that the last call and its reply spent on links."""
     timer: RetransmissionTimer = field(default_factory=lambda: RetransmissionTimer(RETRY_S))
     """Only for calls with tensors, whose round trips are much longer than those of others."""
-    pace: Pace = field(default_factory=Pace)
+    reply_times: ReplyTimes = field(default_factory=ReplyTimes)
     """Also only for calls with tensors."""
 
 
@@ -125,7 +125,7 @@ class JobNode(Coroutines):
             case "down", Reply(client=name) as reply if name in self.members:
                 member = self.members[name]
                 member.heard_at_s = self.now_s
-                member.pace.note_reply(reply.id, self.now_s)
+                member.reply_times.note_reply(reply.id, self.now_s)
                 self.up_bytes[name] += event.num_bytes
                 if reply.id == member.awaited:
                     member.reply = reply, event.payload
@@ -138,15 +138,15 @@ class JobNode(Coroutines):
     def _on_heartbeat(self, join: Join, peer: bytes) -> None:
         member = self.members.setdefault(join.client, JoinedClient(join))
         if join.progress != member.joined.progress:
-            member.pace.note_progress(self.now_s)
+            member.reply_times.note_progress(self.now_s)
         member.joined = join
         member.peer = peer
         member.heard_at_s = self.now_s
 
         if not join.is_busy:
             member.idle_at_s = self.now_s
-            if member.pace.is_overdue:
-                member.pace.forget_call()
+            if member.reply_times.is_overdue:
+                member.reply_times.forget_call()
 
         # An edge that waits for a working device has not stalled itself.
         if member.awaited and not self.has_stalled(join.client):
@@ -184,7 +184,7 @@ class JobNode(Coroutines):
         call_id = member.awaited = self._instance, next(self._numbers)
         timer.send(self.now_s)
         if payload.frames:
-            member.pace.begin(call_id, self.now_s)
+            member.reply_times.begin(call_id, self.now_s)
         try:
             while member.reply is None:
                 sent_at_s = self.now_s
@@ -201,9 +201,9 @@ class JobNode(Coroutines):
         finally:
             member.awaited = member.reply = None
             if self.has_stalled(name):
-                member.pace.is_overdue = True
+                member.reply_times.is_overdue = True
             else:
-                member.pace.forget_call()
+                member.reply_times.forget_call()
         timer.record_answer(self.now_s, reply.dwell_s)
         member.transfer_s = max(0.0, self.now_s - sent_at_s - reply.dwell_s)
         if not isinstance(reply.body, expected):
@@ -240,8 +240,8 @@ class JobNode(Coroutines):
         """Whether a client with its own data takes too long. Others have only the deadline."""
         if not self.job.data.is_own or name not in self.members:
             return False
-        cohort = (member.pace for member in self.members.values())
-        return self.members[name].pace.has_stalled(self.now_s, cohort)
+        cohort = (member.reply_times for member in self.members.values())
+        return self.members[name].reply_times.has_stalled(self.now_s, cohort)
 
     def is_responsive(self, name: str) -> bool:
         """Whether a client is worth waiting for."""
@@ -253,7 +253,7 @@ class JobNode(Coroutines):
 
     def _can_call(self, name: str) -> bool:
         """A new call would cancel an overdue one, and then a slow client would never finish any."""
-        return self.is_present(name) and not self.members[name].pace.is_overdue
+        return self.is_present(name) and not self.members[name].reply_times.is_overdue
 
     def reset_counters(self) -> None:
         """Begin to count bytes and refusals anew."""

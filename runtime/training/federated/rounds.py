@@ -15,7 +15,7 @@ By default, `collect` waits for all clients or the deadline. With `stragglers`, 
     backup      Each client holds the data of the next s clients too. When it has replied, it is asked for their updates if these are
                 still missing. The round ends with one update for each part, whoever has computed it.
 
-In a job on the clients' own data, a quorum does not wait for clients that are offline or have stalled (common/pace.py).
+In a job on the clients' own data, a quorum does not wait for clients that are offline or have stalled (common/reply_times.py).
 
 A straggler stops training at the deadline or at its next call, and a late update is refused. `node.call` hides lost and repeated messages.
 """

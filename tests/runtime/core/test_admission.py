@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, Pace, refuse_if_late
+from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, SlowdownEstimate, refuse_if_late
 
 
 @pytest.mark.parametrize(
@@ -24,34 +24,34 @@ def test_a_request_may_wait_for_most_of_its_slack(wait_s: float, needed_s: float
 
 
 def test_a_slow_host_is_noticed_and_a_stall_is_not() -> None:
-    """The pace follows lasting changes, and a single very long computation hardly changes it."""
-    pace = Pace()
+    """The slowdown follows lasting changes, and a single very long computation hardly changes it."""
+    slowdown = SlowdownEstimate()
     for number in range(30):
-        pace.add(0.03, 0.01, 0.03 * number)
-    assert pace.estimate(0.9) == pytest.approx(3.0, rel=0.05)
-    pace.add(100.0, 0.01, 0.9)
-    assert pace.estimate(0.9) < 4.0
+        slowdown.add(0.03, 0.01, 0.03 * number)
+    assert slowdown.estimate(0.9) == pytest.approx(3.0, rel=0.05)
+    slowdown.add(100.0, 0.01, 0.9)
+    assert slowdown.estimate(0.9) < 4.0
 
 
 def test_a_fast_host_is_known_after_one_computation() -> None:
     """One short computation suffices, so that requests which fit are not refused because the model was built on a slow host."""
-    pace = Pace(is_fixed=False)
-    pace.add(0.01, 0.1, 5.0)
-    assert pace.estimate_least(5.0) == pytest.approx(0.1)
+    slowdown = SlowdownEstimate(is_fixed=False)
+    slowdown.add(0.01, 0.1, 5.0)
+    assert slowdown.estimate_least(5.0) == pytest.approx(0.1)
 
 
 def test_old_measurements_refuse_nothing() -> None:
     """After a while without measurements, an emulated tier is as fast as configured, and the speed of a real host is unknown."""
     for is_fixed in (True, False):
-        pace = Pace(is_fixed)
-        pace.add(0.05, 0.01, 1.0)
-        assert pace.estimate_least(1.0) > 1.0
-        assert pace.estimate_least(1.1 + CURRENT_S) == is_fixed
+        slowdown = SlowdownEstimate(is_fixed)
+        slowdown.add(0.05, 0.01, 1.0)
+        assert slowdown.estimate_least(1.0) > 1.0
+        assert slowdown.estimate_least(1.1 + CURRENT_S) == is_fixed
 
 
 def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_ever_was() -> None:
-    pace = Pace(is_fixed=False)
-    pace.assume(1.0)
-    pace.assume(10.0)
-    pace.add(0.05, 0.1, 1.0)
-    assert pace.estimate(1.0) == pytest.approx(0.9)
+    slowdown = SlowdownEstimate(is_fixed=False)
+    slowdown.assume(1.0)
+    slowdown.assume(10.0)
+    slowdown.add(0.05, 0.1, 1.0)
+    assert slowdown.estimate(1.0) == pytest.approx(0.9)

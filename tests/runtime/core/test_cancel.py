@@ -31,7 +31,7 @@ def test_a_cancelled_request_frees_its_machine_and_gets_no_reply(place: str, can
 @pytest.mark.parametrize("place", PLACES)
 def test_a_timeout_stops_the_job(place: str) -> None:
     site = ExactSite(PLACES[place])
-    site.pace = 100.0
+    site.slowdown = 100.0
     site.request(0.3, given=PLACES[place])
     site.wait(0.31)
     assert site.started == {place: [0]}

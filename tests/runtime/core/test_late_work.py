@@ -33,7 +33,7 @@ def test_a_response_after_the_slo_is_delivered_until_the_timeout(place: str, gra
 @pytest.mark.parametrize("place", PLACES)
 def test_a_job_that_overruns_its_slo_is_not_computed_again(place: str) -> None:
     site = ExactSite(PLACES[place])
-    site.pace = 3.0
+    site.slowdown = 3.0
     site.request(2 * JOB_S, given=PLACES[place], grace_s=5.0)
     assert (site.finish()[0].status, site.started) == ("late", {place: [0]})
 
@@ -64,17 +64,17 @@ def test_late_work_gives_up_its_room(limit: str) -> None:
 
 def test_a_request_that_has_overrun_its_slo_gives_up_its_room() -> None:
     site = ExactSite(ON_DEVICE, max_in_flight=1)
-    site.pace = 10.0
+    site.slowdown = 10.0
     site.request(2 * JOB_S, grace_s=5.0)
     site.wait(3 * JOB_S)
-    site.pace = 1.0
+    site.slowdown = 1.0
     site.request(1.0)
     assert [each.status for each in site.finish()] == ["overload", "ok"]
 
 
 def test_a_node_that_is_slower_than_usual_learns_it_again_after_a_pause() -> None:
     site = ExactSite(ON_DEVICE)
-    site.pace = 3.0
+    site.slowdown = 3.0
     site.request(number=10)
     site.wait(5.0)
     for _ in range(20):
@@ -94,12 +94,14 @@ def test_late_work_of_one_tenant_leaves_room_for_that_of_another() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("max_in_flight", [1, 64])
-@pytest.mark.parametrize(("pace", "slo_s"), [(1.0, TOO_SHORT_S), (3.0, 1.5 * JOB_S)], ids=["known", "unexpected"])
-def test_an_overloaded_site_makes_progress_when_every_request_is_late(place: str, max_in_flight: int, pace: float, slo_s: float) -> None:
+@pytest.mark.parametrize(("slowdown", "slo_s"), [(1.0, TOO_SHORT_S), (3.0, 1.5 * JOB_S)], ids=["known", "unexpected"])
+def test_an_overloaded_site_makes_progress_when_every_request_is_late(
+    place: str, max_in_flight: int, slowdown: float, slo_s: float
+) -> None:
     """Requests arrive for the time of 20 jobs, at three times the capacity."""
     site = ExactSite(PLACES[place], max_in_flight=max_in_flight)
-    site.pace = pace
+    site.slowdown = slowdown
     for _ in range(60):
         site.request(slo_s, grace_s=2.0)
-        site.wait(pace * JOB_S / 3)
+        site.wait(slowdown * JOB_S / 3)
     assert sum(answers[0][1].status == "late" for answers in site.outcomes.values()) >= 12

@@ -160,7 +160,7 @@ def test_admission_includes_upstream_time() -> None:
     """Admission control includes the computing time of upstream nodes, as soon as they report it."""
     edge = make_edge(batching=BatchingConfig())
     assert failures(edge.handle(work(1, given=decision((0, 1)), budget_s=0.025))) == []
-    edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", pace=1.0),)), at_s=1.0, source="up"))
+    edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", slowdown=1.0),)), at_s=1.0, source="up"))
     edge.handle(computed(1, 1.0, 1.01, [features()]))
     assert [failure.status for failure in failures(edge.handle(work(2, 1.01, given=decision((0, 1)), budget_s=0.025)))] == ["deadline"]
 
@@ -169,7 +169,7 @@ def test_admission_includes_upstream_time() -> None:
 def test_the_least_time_upstream_by_hand(cuts: tuple[int, int], remainder_s: float) -> None:
     """It consists of link delays in both directions and computing."""
     device = make.make_device(spec=msgspec.structs.replace(make.make_spec("device"), slowdowns_above=(1.0, 2.0)))
-    nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
+    nodes = (NodeTelemetry(tier="edge", slowdown=1.5), NodeTelemetry(tier="cloud", slowdown=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     device.node.peers.up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
     device.handle(make.submit(1, 1.0, decision(cuts)))

@@ -320,7 +320,7 @@ def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> Non
     network.client_decides = False
     device = network.processes[DEVICE].machine
     device.decider.fallback = FixedFallback(lambda _: decision((0, 3)))
-    device.node.scheduler.capacities.find_first().pace.assume(10.0)  # else the device itself is the fastest backup
+    device.node.scheduler.capacities.find_first().slowdown.assume(10.0)  # else the device itself is the fastest backup
     for request_id in range(30):
         network.submit(request_id, None, 2.0)
         network.wait(0.5)

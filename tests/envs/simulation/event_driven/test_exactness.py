@@ -239,7 +239,7 @@ def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_s
 
 @pytest.mark.long
 def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
-    """Nodes learn the speed of single threads from their pace."""
+    """Nodes learn the speed of single threads from their slowdown."""
     scenario = unemulated(changed(workload__rate_per_s=30.0))
     profile = with_cores(make_profile(scenario), Cores(3, 1.6))
     patient = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S))

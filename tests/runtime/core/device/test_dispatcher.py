@@ -93,7 +93,7 @@ def test_an_urgent_request_overtakes_patient_ones(place: str) -> None:
 def test_a_request_waits_for_the_device_although_it_seems_too_late() -> None:
     """The jobs turn out to be twice as fast as expected, so all six are on time."""
     site = ExactSite(ON_DEVICE)
-    site.pace = 0.5
+    site.slowdown = 0.5
     site.request(4.5 * JOB_S, number=6)
     assert [each.status for each in site.finish()] == ["ok"] * 6
 

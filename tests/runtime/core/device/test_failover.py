@@ -96,11 +96,11 @@ def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
     assert device.node.scheduler.queue.num_waiting == 0
 
 
-def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
+def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_slowdown() -> None:
     device, run = overdue()
     assert CancelRun(run.worker) in result(device, HEDGE_AT_S + 0.002)
     device.handle(replace(computed(run.request_id, HEDGE_AT_S, HEDGE_AT_S + 0.003, []), error="stopped"))
-    assert device.node.scheduler.capacities.find_first().pace.last == 1
+    assert device.node.scheduler.capacities.find_first().slowdown.last == 1
     assert runs(device.handle(submit(2, 1.4, ON_DEVICE)))
 
 
@@ -169,7 +169,7 @@ def test_a_late_answer_does_not_answer_a_later_request_with_the_same_id(is_answe
 
 def report_idle(device: DeviceMachine) -> None:
     """Edge and cloud report that they are idle, and ten times as fast as the device."""
-    nodes = (NodeTelemetry(tier="edge", pace=0.1), NodeTelemetry(tier="cloud", pace=0.1))
+    nodes = (NodeTelemetry(tier="edge", slowdown=0.1), NodeTelemetry(tier="cloud", slowdown=0.1))
     device.handle(received(Pong(sequence=1, nodes=nodes), at_s=0.9, source="up"))
 
 
@@ -243,7 +243,7 @@ def test_an_idle_device_tries_a_refused_request_without_a_reserve() -> None:
 
 
 def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
-    """A job of 31 ms took twice as long, so the pace is 1.2 with a deviation of a fifth."""
+    """A job of 31 ms took twice as long, so the slowdown is 1.2 with a deviation of a fifth."""
     seen: list[Observation] = []
     device = make_device(fallback=lambda observation: seen.append(observation) or ON_DEVICE)
     (run,) = runs(device.handle(submit(1, 1.0)))
@@ -255,7 +255,7 @@ def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
     assert overrun_s == pytest.approx(idle_s + 1.2 * 0.2 * 0.031)
 
 
-def test_without_a_recent_pace_an_idle_device_tries_what_seems_too_late() -> None:
+def test_without_a_recent_slowdown_an_idle_device_tries_what_seems_too_late() -> None:
     assert runs(make_device().handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.02)))
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from drlctl.runtime.messages import NodeTelemetry, Observation, Ping, Pong, Receipt, Result, Span
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, received, sent, submit, tick, work
 
-EDGE = (NodeTelemetry(tier="edge", backlog_s=0.25, pace=1.0),)
+EDGE = (NodeTelemetry(tier="edge", backlog_s=0.25, slowdown=1.0),)
 
 
 def test_each_arrival_is_acknowledged_once_by_the_next_reply() -> None:

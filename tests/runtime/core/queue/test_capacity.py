@@ -37,10 +37,10 @@ def measure(site: SiteSpec) -> Capacity:
     ],
     ids=["gpu", "time-sliced gpu", "cpu", "backend"],
 )
-def test_overload_sets_the_workers_and_not_the_pace(edge: Hardware, useful_workers: range) -> None:
+def test_overload_sets_the_workers_and_not_the_slowdown(edge: Hardware, useful_workers: range) -> None:
     capacity = measure(SiteSpec((130,), 0.3, edge, duration_s=2))
     assert capacity.num_workers in useful_workers
-    assert capacity.pace.last == pytest.approx(edge.slowdown, rel=0.25)
+    assert capacity.slowdown.last == pytest.approx(edge.slowdown, rel=0.25)
     assert capacity.max_batch == 1
 
 
@@ -48,7 +48,7 @@ def test_overload_sets_the_workers_and_not_the_pace(edge: Hardware, useful_worke
 def test_a_stall_is_forgotten_within_two_seconds() -> None:
     stall = Disturbance("stall", 0, 1.5)
     capacity = measure(SiteSpec((90,), 0.1, BATCHING_GPU, disturbance=stall, duration_s=3.5))
-    assert capacity.pace.last == pytest.approx(BATCHING_GPU.slowdown, rel=0.25)
+    assert capacity.slowdown.last == pytest.approx(BATCHING_GPU.slowdown, rel=0.25)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -54,7 +54,7 @@ def test_the_latest_report_of_a_queue_counts() -> None:
     pong = Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5), NodeTelemetry(tier="cloud", backlog_s=0.1)))
     up.note_message(1.0)
     up.on_pong(pong, 1.0)
-    up.on_receipt(Receipt(at_s=70.0, backlog_s=0.2, num_waiting=3, pace=0.0), 100, 1.5)
+    up.on_receipt(Receipt(at_s=70.0, backlog_s=0.2, num_waiting=3, slowdown=0.0), 100, 1.5)
     up.on_ack(8, 1.6)
     assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.get_telemetry(1.75)] == [(0.2, 3, 0.25), (0.1, 0, 0.75)]
     up.on_pong(pong, 2.0)

@@ -26,7 +26,7 @@ NUM_REMEMBERED = 3
 """Durations that are kept: a training round, and the two short evaluations that end a job."""
 
 
-class Pace:
+class ReplyTimes:
     """How long one client takes for a round, and how its present one is going."""
 
     def __init__(self) -> None:
@@ -64,12 +64,12 @@ class Pace:
         self._call = None
         self.is_overdue = False
 
-    def has_stalled(self, now_s: float, cohort: Iterable[Pace]) -> bool:
+    def has_stalled(self, now_s: float, cohort: Iterable[ReplyTimes]) -> bool:
         """Whether the client takes too long, by its own rounds and by those of all clients."""
         if self._call is None or now_s - self._called_at_s < MIN_PATIENCE_S:
             return False
 
-        known_s = [pace.usual_s for pace in cohort if pace.usual_s]
+        known_s = [reply_times.usual_s for reply_times in cohort if reply_times.usual_s]
         usual_s = max(self.usual_s, median_low(known_s) if known_s else 0.0)
         patience_s = max(MIN_PATIENCE_S, PATIENCE_ROUNDS * usual_s)
 
