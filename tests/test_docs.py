@@ -93,7 +93,7 @@ def test_decisions_are_written_as_the_command_accepts_them() -> None:
 @pytest.mark.slow
 @pages()
 def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
-    """Each `toml` block is a scenario or a part of one, a replay, or a configuration of tables."""
+    """Each `toml` block is a scenario or a part of one, a replay, or a description of tables."""
     for block in SCENARIO.findall(page.read_text(encoding="utf-8")):
         tables = tomllib.loads(block)
         if kind := next((kind for key, kind in {"experiments": Replay, "tables": TablesFile}.items() if key in tables), None):

@@ -109,7 +109,7 @@ class Device:
         self._url = f"http://{address}"
         self._image = image
         self.results: list[str] = []
-        """The tier of each correct response, and the configuration of any other."""
+        """The tier of each correct response, and the description of any other."""
 
     def list_edges(self) -> set[str]:
         status = json.loads(page(f"{self._url}/status")[1])

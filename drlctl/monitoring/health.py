@@ -46,7 +46,7 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
 
 def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Problem]:
     nodes = report.telemetry if isinstance(report, StatusReport) else report.nodes
-    # `nodes` has the node itself, then the tiers above that it reaches.  A link up from the last of them leads to an unreached tier.
+    # `nodes` has the node itself, then the upstream tiers that it reaches.  A link up from the last of them leads to an unreached tier.
     if 0 < len(nodes) <= len(report.links):
         yield blame("link", name, UNREACHED.format("edge" if nodes[-1].tier == "device" else "cloud"))
     for route in report.routes:
@@ -54,7 +54,7 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
             yield blame("link", name, UNREACHED.format(f"server {route.edge}"))
         elif route.state.startswith(("has another version", "does not have")):
             yield blame("release", name, f"does not use {route.edge}, which {route.state}; let both reach the controller")
-    # A tier above is of no use for a model of which it lacks this node's version.
+    # An upstream tier is of no use for a model of which it lacks this node's version.
     for node in nodes[1:]:
         for model, version in nodes[0].versions.items():
             if model in node.versions and node.lacks(model, version):

@@ -110,7 +110,7 @@ def _wrap_value(value: float) -> Samples:
     return (((), value),)
 
 
-# `report.telemetry` has the node itself, and then the nodes above that it reaches.  `report.links[0]` is its own link upwards.
+# `report.telemetry` has the node itself, and then the upstream nodes that it reaches.  `report.links[0]` is its own link upwards.
 NODE_METRICS = (
     NodeMetric(
         "drlctl_node_info",

@@ -54,7 +54,7 @@ class SentOutcome(NamedTuple):
 
 
 def build_spans(times: Breakdown, index: int = 0) -> SpanTree:
-    """The span of a request on the tier with this index.  It contains those of the tiers above.  Steps that took no time are left out."""
+    """The span of a request on the tier with this index.  It contains those of the upstream tiers.  Steps that took no time are left out."""
     tier = TIERS[index]
     on_device = tier == "device"
     durations_s = {
@@ -69,9 +69,9 @@ def build_spans(times: Breakdown, index: int = 0) -> SpanTree:
     }
     parts = [SpanTree(name, tier, duration_s) for name, duration_s in durations_s.items()]
     if index < len(LINKS):
-        above = build_spans(times, index + 1)
-        waited_s = max(0.0, times.transfer_s[index]) + above.duration_s
-        parts.append(SpanTree(LINKS[index], tier, waited_s, SpanKind.CLIENT, (above,) if above.parts else ()))
+        upstream = build_spans(times, index + 1)
+        waited_s = max(0.0, times.transfer_s[index]) + upstream.duration_s
+        parts.append(SpanTree(LINKS[index], tier, waited_s, SpanKind.CLIENT, (upstream,) if upstream.parts else ()))
     if on_device:
         parts.append(SpanTree("postprocess", tier, times.postprocess_s))
     taken = tuple(part for part in parts if part.duration_s > 0)
@@ -143,7 +143,7 @@ class Traces:
             is_last = self._closed.wait(PERIOD_S)
             for outcome, at_ns in select_worst([self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s):
                 root = build_spans(outcome.breakdown)
-                if root.duration_s * 1e9 < at_ns:  # clients and nodes above can claim any duration, but no span starts before 1970
+                if root.duration_s * 1e9 < at_ns:  # clients and upstream nodes can claim any duration, but no span starts before 1970
                     self._record(root, at_ns - _count_ns(root), Context(), outcome)
 
     def _record(self, step: SpanTree, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:

@@ -1,7 +1,7 @@
 """The node of a machine that has joined a site: its configuration, and its process.
 
 The configuration has three sources.  The machine's options are those of `drlctl join`.  Its membership comes from the controller, and has
-its name, its tier and the servers above it, towards the cloud.  The site's configuration is a scenario as text, and comes with each release.
+its name, its tier and the upstream servers, towards the cloud.  The site's configuration is a scenario as text, and comes with each release.
 
 `drlctl join` calls `run_machine`, which takes these steps:
     1. A Follower begins to fetch the membership, and keeps it up to date.
@@ -76,7 +76,7 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
         tier=membership.tier,
         listen=listen,
         keys=str(folder / "keys") if machine.needs_keys else "",
-        upstream=machine.above[0] if membership.tier == "edge" and membership.above else "",
+        upstream=machine.upstreams[0] if membership.tier == "edge" and membership.upstreams else "",
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
         backend=replace(options.backend or BackendConfig(), quarantine_dir=str(folder)),
@@ -99,7 +99,7 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
     reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
     return replace(
         config,
-        other_edges=tuple(address for address in options.servers or () if address in machine.above),
+        other_edges=tuple(address for address in options.servers or () if address in machine.upstreams),
         edges_in_keyring=reaches_all,
         has_free_reports=bool(options.controls),
         ledger=str(folder / "ledger.json"),
@@ -144,9 +144,9 @@ class SiteConfigurator:
         return self._member.machine.controller
 
     @property
-    def above(self) -> tuple[str, ...]:
-        """The addresses of the servers above."""
-        return self._member.machine.above
+    def upstreams(self) -> tuple[str, ...]:
+        """The addresses of the upstream servers."""
+        return self._member.machine.upstreams
 
     @property
     def condition(self) -> Condition:
@@ -176,8 +176,8 @@ class SiteConfigurator:
             self._stop_node()
             return
 
-        listed = tuple(address for address in self._machine.options.servers or () if address in self.above)
-        has_cloud = self.config.tier == "edge" and bool(self.above)
+        listed = tuple(address for address in self._machine.options.servers or () if address in self.upstreams)
+        has_cloud = self.config.tier == "edge" and bool(self.upstreams)
         if (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream)):
             self.restart()
 

@@ -94,7 +94,7 @@ def launch_site(
             home = folder / f"{NODE_NAME}-{planned.name}"
             own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")
             if planned.tier == "device" and scenario.topology.num_edges > 1:
-                own = replace(own, servers=tuple(nodes.addresses[name] for name in planned.above))
+                own = replace(own, servers=tuple(nodes.addresses[name] for name in planned.upstreams))
             if planned.tier == "device" and policy_spec:
                 own = replace(own, allowed_policies=(allow_policy(policy_spec),))
             if planned.name == first_device:

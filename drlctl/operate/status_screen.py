@@ -1,7 +1,7 @@
 """The status of a running system as text that fits 80 columns.
 
 The status has the reports of the processes that were asked, which need not be all.  A node's `telemetry` describes the node itself, and
-then the nodes above that it reaches.  Its `links` likewise lead upwards.  So tiers that were not asked can be shown too.
+then the upstream nodes that it reaches.  Its `links` likewise lead upwards.  So tiers that were not asked can be shown too.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
 
 
 def _find_unasked(status: SystemStatus) -> dict[str, NodeTelemetry]:
-    """The telemetry of the tiers that were not asked, as the nodes below them report it."""
+    """The telemetry of the tiers that were not asked, as the downstream nodes report it."""
     nodes = status.nodes.values()
     asked = {node.tier for node in nodes}
     return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
@@ -157,7 +157,7 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def _tabulate_nodes(status: SystemStatus) -> Grid:
-    """A table of each node's queue, memory and requests, followed by the tiers that only a node below reports."""
+    """A table of each node's queue, memory and requests, followed by the tiers that only a downstream node reports."""
     nodes = status.nodes
     devices = [name for name, node in nodes.items() if node.tier == "device"]
     groups = group_names(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
@@ -190,7 +190,7 @@ def _format_node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, in
 
 
 def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
-    """A table of each node's link upwards, and of links that only a node below reports.  With `has_map`, uplinks are left out."""
+    """A table of each node's link upwards, and of links that only a downstream node reports.  With `has_map`, uplinks are left out."""
     asked = {node.tier for node in nodes}
     rows = []
     for node in nodes:

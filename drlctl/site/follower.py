@@ -2,7 +2,7 @@
 
 `run_machine` (operate/joined_node.py) starts a Follower beside the node.  Its thread keeps a connection to the controller, and repeats:
     1. answer calls, and take new ones: with a call, a command on the controller's host asks a device to play an episode, or for its status
-    2. put a new membership into effect, which changes the keys that the node trusts and its servers above
+    2. put a new membership into effect, which changes the keys that the node trusts and its upstream servers
     3. if the controller is lost, look for it at its other hosts
     4. save what has changed in machine.json
 """
@@ -104,8 +104,8 @@ class RunningMember:
         return self.machine.options
 
     def _use(self, machine: Machine) -> None:
-        above = {server.key: machine.list_addresses(server) for server in machine.membership.above}
-        hold_allowed(self.folder / "keys", tuple(replace(one, addresses=above.get(one.key, ())) for one in machine.membership.allowed))
+        upstreams = {server.key: machine.list_addresses(server) for server in machine.membership.upstreams}
+        hold_allowed(self.folder / "keys", tuple(replace(one, addresses=upstreams.get(one.key, ())) for one in machine.membership.allowed))
         self.machine = machine
         self.is_saved = False
 

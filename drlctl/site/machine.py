@@ -5,7 +5,7 @@ machine.json    its controller, its options, and its last membership; machine.sp
 files/          its releases
 
 A site is a group of machines with one controller.  A membership is what the controller tells a machine: its name, its tier, the keys
-that it trusts, and the servers above it, which are those towards the cloud.
+that it trusts, and the upstream servers, which are those towards the cloud.
 `join` connects with the secret key in a token (tokens.py), presents a new key of the machine, and saves the membership that it gets.
 Later queries use the machine's own key.  `_ask` tries all hosts at which the controller may be at once, and takes the first answer.
 """
@@ -102,9 +102,9 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         return list(dict.fromkeys([self.controller_host, *self.membership.controller_hosts, *self.earlier_hosts]))
 
     @property
-    def above(self) -> tuple[str, ...]:
-        """The addresses of all servers above, the preferred first."""
-        return tuple(address for server in self.membership.above for address in self.list_addresses(server))
+    def upstreams(self) -> tuple[str, ...]:
+        """The addresses of all upstream servers, the preferred first."""
+        return tuple(address for server in self.membership.upstreams for address in self.list_addresses(server))
 
     @property
     def controller(self) -> str:
@@ -129,7 +129,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         return self.membership.tier != "device" or not is_local(self.listen)
 
     def list_addresses(self, server: ServerPlace) -> tuple[str, ...]:
-        """The addresses of a server above, the most likely first."""
+        """The addresses of an upstream server, the most likely first."""
         return tuple(format_tcp_address(host, server.place.port, server.key) for host in server.place.hosts or (self.controller_host,))
 
 

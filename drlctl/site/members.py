@@ -299,14 +299,16 @@ class Members(msgspec.Struct, kw_only=True):
             for other in self.machines
             if other is not machine and (roles := roles_of_peers.get((machine.tier, other.tier)))
         ]
-        tiers_above = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
-        above = [ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in tiers_above and other.place]
+        upstream_tiers = TIERS[TIERS.index(machine.tier) + 1 :][: 2 if has_direct_route else 1]
+        upstreams = [
+            ServerPlace(key=other.key, place=other.place) for other in self.machines if other.tier in upstream_tiers and other.place
+        ]
         controller = Holder(name="controller", key=controller_key, roles=CONTROLLER_ROLES)
         return Membership(
             name=machine.name,
             tier=machine.tier,
             allowed=(controller, *self._list_keys_of_people(), *peers),
-            above=tuple(above),
+            upstreams=tuple(upstreams),
             number=self.number,
             is_ephemeral=machine.is_ephemeral,
         )

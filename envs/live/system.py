@@ -297,7 +297,7 @@ class LiveSystem:
             with self._changed:
                 self._ended.clear()
                 self._episode = order.episode
-                if self._is_guest:  # the nodes above may be cut off, and requests arrive all the same
+                if self._is_guest:  # the upstream nodes may be cut off, and requests arrive all the same
                     self._started_seed = order.start.seed
                     self._changed.notify_all()
 

@@ -1,7 +1,7 @@
-"""The start of clients' episodes on one node and on the nodes above it.
+"""The start of clients' episodes on one node and on the upstream nodes.
 
     StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the rates of its links up (`begin`)
-    EpisodeStarted    comes back down. A node sends it when the nodes above have sent theirs, and the rates are measured (`answer`)
+    EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and the rates are measured (`answer`)
 
 NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the time zero of its episode.
 A guest is a client whose episode must not reset what it shares with other clients.
@@ -49,7 +49,7 @@ class EpisodeStarts:
         passed_on = replace(start, client=client.number)
         self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
         if not start.is_guest:
-            self._down.forget_jobs()  # the statistics of the recent jobs from the nodes below
+            self._down.forget_jobs()  # the statistics of the recent jobs from the downstream nodes
         out: list[Instruction] = [_restart_links(client, start.seed)]
         for connection in connections:
             if is_started_by_other and not connection.estimate.is_current:  # the other client's probe is still under way
@@ -73,7 +73,7 @@ class EpisodeStarts:
         return connections
 
     def note_started(self, node: bytes, message: EpisodeStarted) -> None:
-        """Record that a node and all nodes above it have started the episode."""
+        """Record that a node and all upstream nodes have started the episode."""
         start = self._starts.get(message.client)
         if start is not None and start.message.seed == message.seed:
             start.awaited.discard(node)
@@ -109,4 +109,4 @@ class EpisodeStarts:
 
 
 def _restart_links(client: KnownClient, seed: int) -> RestartLinks:
-    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, below=client.peer)
+    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, downstream=client.peer)

@@ -67,7 +67,7 @@ class Estimator:
         self.sizes = PayloadSizes(bytes_of)
         self._scheduler = scheduler
         self._tier = TIERS.index(spec.tier)
-        self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.slowdowns_above, strict=False))
+        self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.upstream_slowdowns, strict=False))
 
     def update(self, attempt: Attempt, peer: Peer | None, at_s: float, ahead: WorkAhead = NOTHING_AHEAD) -> Estimate:
         """Estimate an attempt that starts now, and store the result in it. `peer`: its next server, if it has one."""

@@ -41,7 +41,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: int
     at_s: float
     peer: bytes = b""
-    """Name of the node below or client that sent it; address of the peer or controller."""
+    """Name of the downstream node or client that sent it; address of the peer or controller."""
     member: str = ""
     """From below: the name of the key that has authenticated the connection; empty without keys."""
     lag_s: float | None = None
@@ -387,12 +387,12 @@ class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
     client: int
     seed: int
     zero_s: float
-    below: bytes
+    downstream: bytes
     """The peer through which the client sends."""
 
 
 class CutOff(msgspec.Struct, frozen=True, kw_only=True):
-    """Close the connection of this peer below."""
+    """Close the connection of this downstream peer."""
 
     peer: bytes
 

@@ -3,9 +3,9 @@
 Requests pass through the pipeline (pipeline.py). Heartbeats, telemetry and episodes are here, and features plug in (plugins.py).
 The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests, answers them, and empties `out`.
 
-`peers` are the nodes above. `peers.above` is the home edge of a device, or the cloud of an edge, and `peers.up` is the connection to it.
+`peers` are the upstream nodes. `peers.upstream` is the home edge of a device, or the cloud of an edge, and `peers.up` is the connection to it.
 `peers.further` are a device's other edges in use. `peers.active` are all of these, and former edges that still hold requests.
-`down` keeps track of the nodes below. In a message from below, `event.peer` is the id of the sender's connection.
+`down` keeps track of the downstream nodes. In a message from downstream, `event.peer` is the id of the sender's connection.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class NodeMachine:
             case Received(source="up"):
                 self._handle_from_peer(event)
             case Received(source="down"):
-                self._handle_from_below(event)
+                self._handle_from_downstream(event)
             case events.Tick():
                 self._on_tick(event)
             case events.Computed():
@@ -127,10 +127,10 @@ class NodeMachine:
     def _name_sender(self, event: events.NotUnderstood) -> str:
         if event.source == "down":
             return event.sender or "a client or a downstream node"
-        above = "edge" if self.spec.tier == "device" else "cloud"
-        return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
+        upstream = "edge" if self.spec.tier == "device" else "cloud"
+        return f"the {upstream if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
 
-    def _handle_from_below(self, event: Received) -> None:
+    def _handle_from_downstream(self, event: Received) -> None:
         match message := event.message:
             case messages.Ping():
                 self.down.register(event.peer, event.at_s)
@@ -172,7 +172,7 @@ class NodeMachine:
             case messages.EpisodeStarted():
                 self.episodes.note_started(peer.name, message)
                 self.out += self.episodes.answer()
-            case _ if peer is not self.peers.above or not self.notify(event):
+            case _ if peer is not self.peers.upstream or not self.notify(event):
                 self.counters["unexpected"] += 1
         if not peer.attempts and not peer.connection.takes_work:  # a peer that wants to stop may do so now
             self.out += peer.connection.release()
@@ -190,7 +190,7 @@ class NodeMachine:
 
     def _on_unreachable(self, peer: Peer, at_s: float) -> None:
         peer.connection.forget_transfers()
-        if peer is not self.peers.above:  # for that one, the start of an episode keeps waiting
+        if peer is not self.peers.upstream:  # for that one, the start of an episode keeps waiting
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
         for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:
@@ -282,7 +282,7 @@ class NodeMachine:
         return self.spec.slowdown > 1 or self.spec.has_emulated_link or self.throttle_bytes_per_s is not None
 
     def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
-        """The node's own telemetry, then that of the reachable nodes above."""
+        """The node's own telemetry, then that of the reachable upstream nodes."""
         return (self.make_own_telemetry(at_s), *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()))
 
     def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
@@ -335,7 +335,7 @@ class NodeMachine:
         """The answer to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
         up = self.peers.up
         links = tuple(up.list_link_views(at_s)) if up is not None else ()
-        # The share on this node, then the one that the node above has reported about itself.
+        # The share on this node, then the one that the upstream node has reported about itself.
         shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
         return messages.Pong(
             sequence=sequence,
@@ -391,7 +391,7 @@ class NodeMachine:
         return is_reset
 
     def may_stop(self, at_s: float) -> bool:
-        """Whether, after a Stop, all accepted requests have ended, and no node below may still send one."""
+        """Whether, after a Stop, all accepted requests have ended, and no downstream node may still send one."""
         return not self.pipeline.requests and not self.down.is_needed(at_s)
 
     def on_fault(self, event: Event, exc: Exception) -> None:

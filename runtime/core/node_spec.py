@@ -47,8 +47,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     batching: BatchingConfig = DEFAULT_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
     """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once, from a simulator's profile."""
-    slowdowns_above: tuple[float, ...] = ()
-    """Slowdowns of the usual machines of the tiers above, nearest first."""
+    upstream_slowdowns: tuple[float, ...] = ()
+    """Slowdowns of the usual machines of the upstream tiers, nearest first."""
     instance: str = ""
     """Random digits that distinguish this process from all others; if empty, `name` is used."""
 

@@ -1,6 +1,6 @@
 """Permissions on a node: the messages that it accepts from clients, controllers, trainers and other nodes.
 
-The node above and a controller only answer. Messages from below need a role if the node has keys, and the role belongs to the key that
+The node above and a controller only answer. Messages from downstream need a role if the node has keys, and the role belongs to the key that
 authenticated the connection. Without keys, the sender is a process of this host, and may send all of them.
 """
 
@@ -64,10 +64,10 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
-_ALSO_FROM_ABOVE = frozenset((FitInvite, FitStop, *_PARTS))
+_ALSO_FROM_UPSTREAM = frozenset((FitInvite, FitStop, *_PARTS))
 """A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
-"""The messages that a node above may not send."""
+_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], Submit, *_EPISODES)) - _ALSO_FROM_UPSTREAM
+"""The messages that an upstream node may not send."""
 _OF_CONTROLLERS = frozenset((Refused, Rollout))
 
 

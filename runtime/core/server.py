@@ -196,8 +196,8 @@ class ServerMachine:
         else:
             attempt = Attempt(request, request.plan)
             if TIERS[request.plan.top] != self.node.spec.tier:
-                pipeline.estimator.update(attempt, self.node.peers.above, at_s)
-            pipeline.start(attempt, self.node.peers.above, at_s)
+                pipeline.estimator.update(attempt, self.node.peers.upstream, at_s)
+            pipeline.start(attempt, self.node.peers.upstream, at_s)
 
     # ------------------------------------------------------------ replying
 

@@ -57,7 +57,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     is_self: bool = False
     """Whether it is the key of this keyring, which may do everything."""
     addresses: tuple[str, ...] = ()
-    """For a server in a site: the addresses at which nodes of the tier below reach it."""
+    """For a server in a site: the addresses at which nodes of the downstream tier reach it."""
 
     @property
     def is_trusted(self) -> bool:

@@ -2,7 +2,7 @@
 
 Nodes form a chain from the device over the edge to the cloud, and "above" means nearer to the cloud.  There are three exchanges:
 
-    Ping -> Pong                       a node learns that the node above is alive, and gets its telemetry
+    Ping -> Pong                       a node learns that the upstream node is alive, and gets its telemetry
     StartEpisode -> EpisodeStarted     a client begins an episode: a seeded sequence of requests, for training or for an evaluation
     StatusQuery -> StatusReport        a node tells its state; the controller, which manages the site's nodes, sends a ControllerReport
 """
@@ -22,7 +22,7 @@ from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
 class Ping(Tagged, kw_only=True, omit_defaults=True):
-    """Heartbeat to the node above, every `telemetry_period_s`.
+    """Heartbeat to the upstream node, every `telemetry_period_s`.
 
     A ping with a tensor is a probe: the sender measures the link's rate with it.
     """
@@ -48,17 +48,17 @@ class Pong(Tagged, kw_only=True):
 
 
 class Leaving(Tagged, kw_only=True):
-    """A stopping node to the nodes below: send no further work. They send it back once they have no work left on that node.
+    """A stopping node to the downstream nodes: send no further work. They send it back once they have no work left on that node.
 
     A device also sends it to an edge that it has left for another one.
     """
 
 
 class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
-    """Start of a client's episode: sent to the device, which passes it on to the nodes above.
+    """Start of a client's episode: sent to the device, which passes it on to the upstream nodes.
 
     Nodes drop this client's unfinished requests and restart its emulated links from `seed`. Requests of other clients continue.
-    Each node answers with EpisodeStarted once all nodes above it have answered.
+    Each node answers with EpisodeStarted once all upstream nodes have answered.
     """
 
     seed: int
@@ -86,7 +86,7 @@ class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
 
 
 class EpisodeStarted(Tagged, kw_only=True, omit_defaults=True):
-    """Answer to StartEpisode: this node and all nodes above it have started the episode."""
+    """Answer to StartEpisode: this node and all upstream nodes have started the episode."""
 
     seed: int
     client: int = 0

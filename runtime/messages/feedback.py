@@ -116,7 +116,7 @@ class DeviceReport(Tagged, kw_only=True):
     name: Name
     emulated: bool
     nodes: Annotated[tuple[NodeTelemetry, ...], msgspec.Meta(max_length=3)]
-    """The device, then the tiers above that it reaches."""
+    """The device, then the upstream tiers that it reaches."""
     links: Annotated[tuple[LinkView, ...], msgspec.Meta(max_length=2)]
     ended: Annotated[tuple[Ended, ...], msgspec.Meta(max_length=MAX_ENDED)]
     origins: Annotated[tuple[DecisionOrigin, ...], msgspec.Meta(max_length=MAX_ENDED)] = ()

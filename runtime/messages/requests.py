@@ -160,7 +160,7 @@ class Refused(Tagged, kw_only=True):
 
 
 class Work(Tagged, kw_only=True, omit_defaults=True):
-    """A node to the node above: continue this request at `stage`. The tensors of that cut follow."""
+    """A node to the upstream node: continue this request at `stage`. The tensors of that cut follow."""
 
     request_id: RequestId
     decision: Decision
@@ -230,7 +230,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sent_bytes: int = 0
     """Bytes sent up for this request."""
     returned_bytes: int = 0
-    """Bytes received from above for this request."""
+    """Bytes received from upstream for this request."""
     reuse_s: NotNegative = 0.0
     """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
@@ -244,7 +244,7 @@ class Result(Tagged, kw_only=True, omit_defaults=True):
     exit: int
     """Exit that produced the logits."""
     spans: tuple[Span, ...]
-    """One span per node: first the answering node's own, then those of the nodes above it."""
+    """One span per node: first the answering node's own, then those of the upstream nodes."""
     reused: Reused = "no"
     reused_at: Tier | None = None
     client: int = 0

@@ -62,7 +62,7 @@ class MembershipQuery(Tagged, kw_only=True):
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """A server of a tier above."""
+    """A server of an upstream tier."""
 
     key: PublicKey
     place: Place
@@ -90,7 +90,7 @@ class Membership(Tagged, kw_only=True):
     tier: MemberKind
     allowed: tuple[Holder, ...] = ()
     """The content of its keyring."""
-    above: tuple[ServerPlace, ...] = ()
+    upstreams: tuple[ServerPlace, ...] = msgspec.field(name="above", default=())
     machines: tuple[Member, ...] = ()
     """Only for a trainer: all machines of the site."""
     site_config: str = msgspec.field(name="description", default="")

@@ -127,7 +127,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     other_versions: tuple[Version, ...] = ()
     """Model versions that the node holds during a rollout, in addition to `versions`."""
     mean_jobs: NotNegative = 0.0
-    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/core/peers/contention.py)."""
+    """Recent mean number of jobs of the downstream nodes that waited or ran there (runtime/core/peers/contention.py)."""
     time_factor: Slowdown = 1.0
     """Emulation: the node's computations take this many times as long as on its tier's usual machine, which `speeds` describes."""
     batch_gain: Slowdown = 1.0

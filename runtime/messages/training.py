@@ -251,7 +251,7 @@ class SetTau(Tagged, kw_only=True):
 
 
 class Routed(Tagged, kw_only=True, omit_defaults=True):
-    """A message between a client and the nodes above it, which relays forward."""
+    """A message between a client and the upstream nodes, which relays forward."""
 
     job: str
     client: Name

@@ -91,9 +91,9 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
         node.plug(ServerReports(node, releases, config.controller))
         return ServerMachine(node, has_controller=bool(config.controller))
     edges = None
-    if config.above or config.finds_edges:
+    if config.upstreams or config.finds_edges:
         link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
-        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, dependencies.trusts, link_to)
+        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.upstreams, dependencies.trusts, link_to)
     policies = Policies(releases)
     device = DeviceMachine(
         node, topology, policies, edges=edges, fallback=dependencies.fallback, read=dependencies.read, ledger=dependencies.ledger
@@ -108,10 +108,10 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
 
 def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
     """The node's constant properties. Raises InvalidConfig if it would have to compute faster than this host."""
-    tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
+    tier, *upstreams = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(dependencies.models))
-    # the slowdown of the usual machine of this tier, then of each tier above
-    slowdowns = [1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *above)]
+    # the slowdown of the usual machine of this tier, then of each upstream tier
+    slowdowns = [1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *upstreams)]
     slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
     if slowdown < 1 and not dependencies.is_profiled:
         raise InvalidConfig(
@@ -128,7 +128,7 @@ def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
         processor=dependencies.processor,
         slowdown=slowdown,
         time_factor=slowdown / slowdowns[0],
-        has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
+        has_emulated_link=bool(config.upstreams or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or dependencies.is_profiled,
         cores=config.machine.choose_cores(dependencies.host_cores),
         backend_workers=config.machine.cores or MAX_BACKEND_WORKERS,
@@ -137,17 +137,17 @@ def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
         tenancy=tier.tenancy,
         batching=tier.batching,
         fixed_fractions=dependencies.fixed_fractions,
-        slowdowns_above=tuple(slowdowns[1:]),
+        upstream_slowdowns=tuple(slowdowns[1:]),
         instance=secrets.token_hex(8),
     )
 
 
 def _build_peers(config: NodeConfig, dependencies: NodeDependencies) -> Peers:
-    if not config.above and not config.finds_edges:
+    if not config.upstreams and not config.finds_edges:
         return Peers()
     topology = config.topology
     sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
-    has_choice = (len(config.above) > 1 or config.finds_edges) and not dependencies.is_profiled
+    has_choice = (len(config.upstreams) > 1 or config.finds_edges) and not dependencies.is_profiled
     # with a choice, the connection is a placeholder without an address, until EdgeChoice has the offer of an edge
-    address = "" if has_choice else config.above[0]
+    address = "" if has_choice else config.upstreams[0]
     return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), dependencies.bytes_of, sender))

@@ -39,7 +39,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     keys: FilePath = ""
     """Folder of a keyring, as `drlctl join` makes it. The node then accepts only connections with keys that are allowed there."""
     upstream: str = ""
-    """Address of the node above; empty for the topmost node."""
+    """Address of the upstream node; empty for the topmost node."""
     other_edges: tuple[str, ...] = ()
     """Device only: addresses of edges that it uses, in this order, if `upstream` is gone. With `topology.routing` it uses all."""
     discover: bool = False
@@ -104,8 +104,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return ArtifactStore(Path(self.store_dir or get_cache_dir() / "fetched"), self.store_bytes)
 
     @property
-    def above(self) -> tuple[str, ...]:
-        """All addresses of nodes above, the preferred first."""
+    def upstreams(self) -> tuple[str, ...]:
+        """All addresses of upstream nodes, the preferred first."""
         return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
 
     @property

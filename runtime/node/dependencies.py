@@ -32,7 +32,7 @@ def make_edge_trust(config: NodeConfig) -> Callable[[str], bool]:
 def _open_keyring(config: NodeConfig) -> Keyring | None:
     """The node's keyring; None if it uses no keys. A device can have keys for its edges even if it listens without keys."""
     # An address may include the public key of its node, which `split_address` returns second.
-    has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
+    has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.upstreams)))
     if has_keys:
         return Keyring(Path(config.keys or get_keys_dir()))
     return None

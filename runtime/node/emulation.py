@@ -2,8 +2,8 @@
 
     state machine --Send--> this module says when it arrives --> the process or the simulator holds it until then
 
-The sender of a message emulates the delay. So a node has its links up, and one link down for each node below, with a queue of its own.
-It learns of the nodes below from their pings and offer queries (`note_message`). Links to clients and controllers are real.
+The sender of a message emulates the delay. So a node has its links up, and one link down for each downstream node, with a queue of its own.
+It learns of the downstream nodes from their pings and offer queries (`note_message`). Links to clients and controllers are real.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from drlctl.runtime.transport.tcp_model import Line
 
 CUT_BYTES_PER_S = 0.01
 """The rate of a link that is cut. As in TCP, messages wait and are not lost. A heartbeat would take hours."""
-_BELOW = {"edge": "uplink", "cloud": "wan"}
-"""Tier -> the kind of the link that leads to it from the tier below."""
+_DOWNSTREAM = {"edge": "uplink", "cloud": "wan"}
+"""Tier -> the kind of the link that leads to it from the downstream tier."""
 
 
 @dataclass(slots=True)
-class _Below:
+class _Downstream:
     """The emulated link down to one node. `kind`: "uplink" or "wan"."""
 
     kind: str
@@ -49,11 +49,11 @@ class EmulatedLinks:
     ) -> None:
         self._config = config
         self._overheads_s = dict.fromkeys(("uplink", "wan"), 0.0) | dict(overheads_s or {})
-        self._above = "uplink" if config.tier == "device" else "wan"
+        self._upstream = "uplink" if config.tier == "device" else "wan"
         topology = config.topology
         known = shared if shared is not None else {}
         self.up: EmulatedLink | None = None
-        """The link to the node above, and to all edges without a link of their own; None if it is real."""
+        """The link to the upstream node, and to all edges without a link of their own; None if it is real."""
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
         """The link to each server, by the server's name, and also by its address once it has told its name."""
         if config.tier == "device":
@@ -65,7 +65,7 @@ class EmulatedLinks:
         self.is_used = any(link is not None for link in (self.up, *self._to_servers.values()))
         """Whether any link of the node is emulated. If none is, the caller may skip all methods."""
         self._throttled: EmulatedLink | None = None
-        self._below: dict[bytes, _Below] = {}
+        self._downstream: dict[bytes, _Downstream] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
         # A link down is made only when a node connects. Check the rates of all possible ones now, so that errors show at the start.
@@ -106,12 +106,12 @@ class EmulatedLinks:
             return
         sender = message.sender if isinstance(message, Ping) else None
         # A new node gets the usual link. A ping that names its sender may replace that by the sender's own link.
-        if event.peer not in self._below or sender is not None:
+        if event.peer not in self._downstream or sender is not None:
             kind = self._find_link_kind(sender)
             if kind is not None:
                 self._connect(event, kind, self._find_link_config(sender or "", kind))
-        if (below := self._below.get(event.peer)) is not None:
-            below.heard_at_s = event.at_s
+        if (downstream := self._downstream.get(event.peer)) is not None:
+            downstream.heard_at_s = event.at_s
 
     def _find_link_kind(self, sender: str | None) -> str | None:
         """The kind of the link down to a sender. With a direct route, a named sender that is no edge is a device, also for the cloud."""
@@ -119,41 +119,41 @@ class EmulatedLinks:
         is_direct = topology.has_direct_route and sender is not None and sender not in topology.list_names("edge")
         if is_direct:
             return "uplink"
-        return _BELOW.get(self._config.tier)
+        return _DOWNSTREAM.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
         """Give the event's sender a link down with this configuration, unless it has one, or the link is real."""
-        below = self._below.get(event.peer)
+        downstream = self._downstream.get(event.peer)
         if not config.emulated:
-            self._below.pop(event.peer, None)
-        elif below is None or below.config is not config:
+            self._downstream.pop(event.peer, None)
+        elif downstream is None or downstream.config is not config:
             # nodes that reconnect have new ids, so old ones would accumulate
-            self._below = {peer: one for peer, one in self._below.items() if event.at_s - one.heard_at_s < FORGOTTEN_AFTER_S}
+            self._downstream = {peer: one for peer, one in self._downstream.items() if event.at_s - one.heard_at_s < FORGOTTEN_AFTER_S}
             link = EmulatedLink(config.down_rate, make_line(config), kind, "down", self._config.topology.telemetry_period_s)
             link.restart(*self._episode)
-            self._below[event.peer] = _Below(kind, link, config)
+            self._downstream[event.peer] = _Downstream(kind, link, config)
 
     def schedule_arrival_s(self, send: Send, at_s: float) -> float:
         """When a message that is sent now arrives; now if its link is real, and for the messages that start or resume an episode."""
         if send.target == "down":
-            below = self._below.get(send.peer)
-            if below is None or isinstance(send.message, EpisodeStarted):
+            downstream = self._downstream.get(send.peer)
+            if downstream is None or isinstance(send.message, EpisodeStarted):
                 return at_s
             if not send.num_bytes:
-                return below.link.send_control(at_s)
-            return below.link.send_payload(send.request_id, send.num_bytes, at_s) + self._overheads_s[below.kind]
+                return downstream.link.send_control(at_s)
+            return downstream.link.send_payload(send.request_id, send.num_bytes, at_s) + self._overheads_s[downstream.kind]
         link = self._throttled or self._to_servers.get(send.peer, self.up)
         if link is None or send.target == "controller" or isinstance(send.message, StartEpisode | ResumeEpisode):
             return at_s
         if not send.num_bytes:
             return link.send_control(at_s)
-        return link.send_payload(send.request_id, send.num_bytes, at_s + self._overheads_s[self._above])
+        return link.send_payload(send.request_id, send.num_bytes, at_s + self._overheads_s[self._upstream])
 
     def restart(self, start: RestartLinks) -> None:
         """Restart the traces of the links for a client's new episode."""
         self._episode = (start.seed, start.zero_s)
-        below = self._below.get(start.below)
-        for link in {self.up, *self._to_servers.values(), below.link if below is not None else None}:
+        downstream = self._downstream.get(start.downstream)
+        for link in {self.up, *self._to_servers.values(), downstream.link if downstream is not None else None}:
             if link is not None:
                 link.restart(start.seed, start.zero_s, start.client)
 

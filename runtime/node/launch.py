@@ -30,7 +30,7 @@ class RunningNodes:
         """The process of each node by name, from the cloud down."""
         self.addresses: dict[str, str] = {}
         self.upstreams: dict[str, str] = {}
-        """Name -> name of the node above; empty for the cloud."""
+        """Name -> name of the upstream node; empty for the cloud."""
         self._configs: dict[str, NodeConfig] = {}
         self._entry = entry
         self.keys = ""
@@ -60,17 +60,17 @@ class RunningNodes:
         """Process ids by node."""
         return {name: process.pid for name, process in self.processes.items()}
 
-    def start(self, config: NodeConfig, above: str = "") -> None:
-        """Start one more node below the node `above`. Its `other_edges` may be names. Raises SystemFailure."""
+    def start(self, config: NodeConfig, upstream: str = "") -> None:
+        """Start one more node below the node `upstream`. Its `other_edges` may be names. Raises SystemFailure."""
         other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
-        config = replace(config, upstream=self.addresses.get(above, ""), other_edges=other_edges)
-        self.add(config, launch_node(config, self.directory, self._entry), above)
+        config = replace(config, upstream=self.addresses.get(upstream, ""), other_edges=other_edges)
+        self.add(config, launch_node(config, self.directory, self._entry), upstream)
 
-    def add(self, config: NodeConfig, process: Process, above: str) -> None:
-        """Register a running process as a node below the node `above`."""
+    def add(self, config: NodeConfig, process: Process, upstream: str) -> None:
+        """Register a running process as a node below the node `upstream`."""
         self.processes[config.name] = process
         self.addresses[config.name] = str(process.ready["address"])
-        self.upstreams[config.name] = above
+        self.upstreams[config.name] = upstream
         self._configs[config.name] = replace(config, listen=self.addresses[config.name])
 
     def restart(self, name: str) -> None:

@@ -268,7 +268,7 @@ class NodeLoop:
             return
         ends = self._sockets.redirect("controller", self._config.controller.encode(), self._configurator.controller)
         if self._config.tier == "edge" and (up := self.machine.node.peers.up) is not None:
-            ends += self._sockets.redirect("up", up.name, self._clouds.choose(self._configurator.above, up.takes_work, at_s))
+            ends += self._sockets.redirect("up", up.name, self._clouds.choose(self._configurator.upstreams, up.takes_work, at_s))
         for event in ends:
             self._handle(event)
 
@@ -427,7 +427,7 @@ class NodeLoop:
         return -math.inf
 
     def _is_done(self) -> bool:
-        """Whether the process may end, after `stop`. The first call tells the nodes below."""
+        """Whether the process may end, after `stop`. The first call tells the downstream nodes."""
         at_s = time.perf_counter()
         if self._stop_at_s == math.inf:
             self._stop_at_s = at_s + GRACE_S

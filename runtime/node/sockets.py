@@ -1,7 +1,7 @@
 """The sockets of a node's process: they turn arriving messages into events, and perform Send and Connect.
 
-Clients and nodes below connect to one listening ZeroMQ socket, the router. Their messages have the source "down".
-The node has a dealer socket for each peer above ("up") and each controller. A dealer's monitor tells when its connection opens or closes.
+Clients and downstream nodes connect to one listening ZeroMQ socket, the router. Their messages have the source "down".
+The node has a dealer socket for each upstream peer ("up") and each controller. A dealer's monitor tells when its connection opens or closes.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class NodeSockets:
         dealer.close()
 
     def connect(self, connect: Connect) -> None:
-        """Connect to exactly these peers above, and close the connections to others. An edge without a valid address never answers."""
+        """Connect to exactly these upstream peers, and close the connections to others. An edge without a valid address never answers."""
         known = {address for source, address in self._dealers if source == "up"}
         for address in known - connect.addresses:
             self._remove("up", address)

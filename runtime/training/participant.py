@@ -74,7 +74,7 @@ class Participant:
         self._node: JobNode | None = None
         self.role: JobLoop | FederatedClient | None = None
         self._is_invited = False
-        """Whether this node joined the current job by an invitation from the node above."""
+        """Whether this node joined the current job by an invitation from the upstream node."""
         self._lacks_weights = False
         """Whether the server waits for the weights of the job's model."""
         self._parts = Parts("")
@@ -183,7 +183,7 @@ class Participant:
         return self._resume(at_s)
 
     def on_undelivered(self, transfer_id: int) -> None:
-        """A payload to the node above was not sent."""
+        """A payload to the upstream node was not sent."""
         if self._node:
             self._node.on_undelivered(transfer_id)
             if transfer_id == self._ports.last_transfer:

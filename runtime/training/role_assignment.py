@@ -39,18 +39,18 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[str, str]) -> dict[str, AssignedRole]:
-    """Node name -> role. `upstreams` maps each name to the node above it ("" for the topmost), `addresses` to its address.
+    """Node name -> role. `upstreams` maps each name to the upstream node ("" for the topmost), `addresses` to its address.
 
     Nodes with none below them are clients, in the order of the mapping. Nodes in between average in a hierarchical job, run the layers
     behind the cut in split learning, and relay otherwise. If the edge is the job's server, the topmost node takes no part.
     Raises InvalidInput unless there is one server and one client for each part of the data, or if the clients' names do not fit into a
     message.
     """
-    # The edge is the root, so remove the node above it from the tree.
+    # The edge is the root, so remove the upstream node from the tree.
     if job.root == "edge":
-        topmost = {name for name, above in upstreams.items() if not above}
-        upstreams = {name: "" if above in topmost else above for name, above in upstreams.items() if above}
-    roots = [name for name, above in upstreams.items() if not above]
+        topmost = {name for name, upstream in upstreams.items() if not upstream}
+        upstreams = {name: "" if upstream in topmost else upstream for name, upstream in upstreams.items() if upstream}
+    roots = [name for name, upstream in upstreams.items() if not upstream]
     leaves = [name for name in upstreams if name not in upstreams.values()]
     if len(roots) != 1 or len(leaves) != job.data.num_clients or roots == leaves:
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
@@ -65,7 +65,7 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
     between: Role = "aggregator" if hierarchical else "server" if job.architecture == "split" else "relay"
     roles_by_name = {}
     for name in upstreams:
-        below = tuple(other for other, above in upstreams.items() if above == name)
+        downstream = tuple(other for other, upstream in upstreams.items() if upstream == name)
         if name in leaves:
             knows_all = job.architecture == "gossip" or (job.stragglers is not None and job.stragglers.rule == "backup")
             # A peer of a `local` job knows only itself, so it has nobody to send gossip to.
@@ -75,7 +75,7 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
             )
         elif name in roots:
             role: Role = "observer" if is_serverless else "root"
-            roles_by_name[name] = AssignedRole(address=addresses[name], role=role, clients=below if hierarchical else tuple(leaves))
+            roles_by_name[name] = AssignedRole(address=addresses[name], role=role, clients=downstream if hierarchical else tuple(leaves))
         else:
-            roles_by_name[name] = AssignedRole(address=addresses[name], role=between, clients=below)
+            roles_by_name[name] = AssignedRole(address=addresses[name], role=between, clients=downstream)
     return roles_by_name

@@ -333,8 +333,8 @@ class FitSession:
 
     def _is_cut_off(self, client: str) -> bool:
         """Whether the client, or a node between it and the server, has ended."""
-        above = [name for name, place in self._places.items() if place.role in BETWEEN and client in place.clients]
-        return any(self._is_gone(name) for name in (client, *above))
+        upstreams = [name for name, place in self._places.items() if place.role in BETWEEN and client in place.clients]
+        return any(self._is_gone(name) for name in (client, *upstreams))
 
     def _send_start(self, name: str) -> int:
         place = self._places[name]

@@ -203,9 +203,9 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
 def test_a_setting_changes_only_its_key(name: str) -> None:
     """All other keys keep their values, and the last setting of a key counts."""
     scenario = load_scenario(name)
-    changed = load_scenario(name, settings=["workload.deadline_s=7", "configuration=plain text", "workload.deadline_s=9"])
+    changed = load_scenario(name, settings=["workload.deadline_s=7", "description=plain text", "workload.deadline_s=9"])
     workload = msgspec.structs.replace(scenario.workload, deadline_s=9.0)
-    assert changed == msgspec.structs.replace(scenario, workload=workload, site_config="plain text")
+    assert changed == msgspec.structs.replace(scenario, workload=workload, description="plain text")
 
 
 def test_settings_take_tables_and_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,7 +59,7 @@ class ExactSite(Network):
 
     def make(self, name: str) -> Machine:
         slowdown = JOB_S / self._manifest.full_reference_s
-        spec = replace(make_spec(name, slowdown, max_waiting=64), has_fixed_times=True, slowdowns_above=(slowdown, slowdown))
+        spec = replace(make_spec(name, slowdown, max_waiting=64), has_fixed_times=True, upstream_slowdowns=(slowdown, slowdown))
         spec = replace(spec, **self._identities.get(name, {}))
         if name == DEVICE:
             return make_device(fallback=self._ask_policy, spec=spec, max_in_flight=self._max_in_flight, manifest=self._manifest)

@@ -150,7 +150,7 @@ def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     node = server_of(make_spec(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream())
     if upstream:
-        hear_from_above(node, 0.6)
+        hear_from_upstream(node, 0.6)
     return node
 
 
@@ -182,13 +182,13 @@ def make_device(
         limits=limits,
     )
     if upstream:
-        hear_from_above(device, 0.6)
+        hear_from_upstream(device, 0.6)
     if asks:
         device.node.clients.find(b"client", 0).decides = True
     return device
 
 
-def hear_from_above(node: Machine, at_s: float) -> None:
+def hear_from_upstream(node: Machine, at_s: float) -> None:
     telemetry = (NodeTelemetry(tier="edge", backlog_s=0.25, num_waiting=2), NodeTelemetry(tier="cloud", age_s=0.05))
     node.handle(received(Pong(sequence=0, nodes=telemetry, others_load=1.0), at_s=at_s, source="up"))
 

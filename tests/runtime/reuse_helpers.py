@@ -22,7 +22,7 @@ from tests.runtime.protocol_helpers import (
     LOGITS,
     decision,
     device_of,
-    hear_from_above,
+    hear_from_upstream,
     make_spec,
     received,
     sent,
@@ -40,7 +40,7 @@ def caching_node(cache: CacheConfig | None = CACHE, *, tier: Tier = "edge", mani
     up = Connection(period_s=0.1, timeout_s=100.0) if tier == "edge" else None
     node = server_of(make_spec(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(), cache=cache)
     if up is not None:
-        hear_from_above(node, 0.6)
+        hear_from_upstream(node, 0.6)
     return node
 
 
@@ -62,7 +62,7 @@ def caching_device(
         cache=cache,
         filter=filter,
     )
-    hear_from_above(device, 0.6)
+    hear_from_upstream(device, 0.6)
     if asks:
         device.node.clients.find(b"client", 0).decides = True
     return device

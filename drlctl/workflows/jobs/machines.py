@@ -105,7 +105,7 @@ def assign_site_roles(job: FitJob, machines: Machines, edge_of: Mapping[str, str
     """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices gets `relay`."""
     cloud = next(iter(machines.clouds), NO_CLOUD)
     device_edges = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
-    # Node -> the node above it.  `assign_roles` would take an edge without devices for a client, so such edges are added afterwards.
+    # Node -> the upstream node.  `assign_roles` would take an edge without devices for a client, so such edges are added afterwards.
     upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in device_edges.values()}, **device_edges}
     roles = assign_roles(job, upstreams, machines.clouds | machines.edges | machines.devices)
     return roles | {name: AssignedRole(address=address, role="relay") for name, address in machines.edges.items() if name not in roles}

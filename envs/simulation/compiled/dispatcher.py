@@ -142,7 +142,7 @@ def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: Simulat
         return math.inf
     backup_s = failover.estimate_backup_s(world, request)
     hop = world.hops[attempt.hop]
-    is_contended = hop.estimate.congestion.window < math.inf and hop.above.num_others > 0
+    is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0
     is_doubtful = hop.heartbeat.is_unconfirmed or is_contended
     return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, world.env.now_s)
 
@@ -210,7 +210,7 @@ def _estimate_reserve_s(world: World, attempt: SimulatedAttempt) -> float:
 
 def _is_stale(world: World, attempt: SimulatedAttempt) -> bool:
     hop = world.hops[attempt.hop]
-    if attempts.get_top(world, attempt) == DEVICE or not hop.above.num_others:
+    if attempts.get_top(world, attempt) == DEVICE or not hop.upstream_report.num_others:
         return False
     left_s = attempt.due_at_s - world.env.now_s
     return congestion.is_stale(hop.estimate.congestion, left_s, world.env.constants.deadline_s)
@@ -353,7 +353,7 @@ def _awaits_downlink(world: World, hop: Hop) -> bool:
 
 
 def _is_link_stuck(world: World, index: int) -> bool:
-    if not world.hops[index].above.num_others:
+    if not world.hops[index].upstream_report.num_others:
         return False
     _, overdue_s = hops.expect_queue(world, index)
     return overdue_s >= min(STALL_S, world.env.constants.deadline_s)
@@ -361,12 +361,12 @@ def _is_link_stuck(world: World, index: int) -> bool:
 
 def _fits_congested_link(world: World, hop: Hop) -> bool:
     state = hop.estimate.congestion
-    if hop.above.num_others and world.env.now_s < state.paused_until_s:
+    if hop.upstream_report.num_others and world.env.now_s < state.paused_until_s:
         device = world.devices[hop.lower]
         device.retry_at_s = min(device.retry_at_s, state.paused_until_s)
         return False
     num_in_flight = max(hops.count_attempts(world, hop), world.hops[hop.owner].num_transfers)
-    return congestion.fits_window(state, num_in_flight, hop.above.num_others)
+    return congestion.fits_window(state, num_in_flight, hop.upstream_report.num_others)
 
 
 def _may_return(hop: Hop, at_s: float) -> bool:

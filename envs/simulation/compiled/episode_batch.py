@@ -240,7 +240,7 @@ def _double(array: np.ndarray) -> np.ndarray:
 
 
 def _hide_cloud(raw: RawState) -> None:
-    """Make the observations those of a device whose edge has no node above."""
+    """Make the observations those of a device whose edge has no upstream node."""
     raw.wan_rate_bytes_per_s = UNKNOWN_LINK.rate_bytes_per_s
     raw.wan_delay_s = UNKNOWN_LINK.delay_s
     raw.wan_age_s = UNKNOWN_LINK.age_s

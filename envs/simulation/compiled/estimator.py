@@ -51,7 +51,7 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     has_wan = demand.top == CLOUD and not hop.leads_to_cloud
     estimate.uplink_bytes = estimate_bytes(world, attempt, attempt.tier)
     estimate.wan_bytes = estimate_bytes(world, attempt, WAN) if has_wan else 0
-    wan_delays_s = 2 * hop.above.wan_delay_s * has_wan
+    wan_delays_s = 2 * hop.upstream_report.wan_delay_s * has_wan
     edge_s, estimate.edge_load_s = _estimate_server(world, attempt, EDGE)
     cloud_s, estimate.cloud_load_s = _estimate_server(world, attempt, CLOUD)
     estimate.upstream_s = edge_s + wan_delays_s + cloud_s
@@ -62,7 +62,7 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
         return
 
     load = expect_load(world, hop)
-    wan_s = wan_delays_s + estimate.wan_bytes / max(hop.above.wan_bytes_per_s, FLOOR_BYTES_PER_S)
+    wan_s = wan_delays_s + estimate.wan_bytes / max(hop.upstream_report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     link_backlog_s = (hops.expect_queue(world, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
     arrives_s = estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s) + 2 * link.delay_s
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
@@ -79,7 +79,7 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
         estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud_s, cloud_s)
     downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, answer_s, answer_s)
     estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
-    estimate.window_share = compute_window_share(*last_server, hop.above.num_others)
+    estimate.window_share = compute_window_share(*last_server, hop.upstream_report.num_others)
 
 
 def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tuple[float, float]:
@@ -89,7 +89,7 @@ def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tupl
         return 0.0, 0.0
     is_next = tier == EDGE or hop.leads_to_cloud
     server = world.nodes[hop.upper if is_next else -1]
-    slowdown = hop.queue.slowdown if is_next else hop.above.cloud.slowdown
+    slowdown = hop.queue.slowdown if is_next else hop.upstream_report.cloud.slowdown
     work_s = world.demands[attempt.path].reference_s[tier] * server.time_factor * slowdown
     return work_s, work_s / server.cores
 
@@ -97,16 +97,16 @@ def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tupl
 def expect_load(world: World, hop: Hop) -> HopLoad:
     """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
     now_s = world.env.now_s
-    edge_free_at_s = contention.expect_free_at_s(hop.queue.backlog_s, hop.queue_at_s, hop.above.others_load, now_s)
+    edge_free_at_s = contention.expect_free_at_s(hop.queue.backlog_s, hop.queue_at_s, hop.upstream_report.others_load, now_s)
     cloud_free_at_s = cloud_at_s = own_edge_s = own_cloud_s = 0.0
     num_on_edge = num_in_cloud = wan_bytes = 0
     if hop.leads_to_cloud:
         cloud_at_s = hop.queue_at_s
         cloud_free_at_s = edge_free_at_s
         edge_free_at_s = 0.0
-    elif hop.above.reaches_cloud:
-        cloud_at_s = hop.pong_at_s - hop.above.cloud_age_s
-        cloud_free_at_s = contention.expect_free_at_s(hop.above.cloud.backlog_s, cloud_at_s, 0.0, now_s)
+    elif hop.upstream_report.reaches_cloud:
+        cloud_at_s = hop.pong_at_s - hop.upstream_report.cloud_age_s
+        cloud_free_at_s = contention.expect_free_at_s(hop.upstream_report.cloud.backlog_s, cloud_at_s, 0.0, now_s)
     downlink_free_at_s = hop.estimate.answered_at_s
     place = hop.first_attempt
     while place != NONE:

@@ -20,7 +20,6 @@ from drlctl.envs.simulation.compiled.state import (
     PROBE,
     RESULT,
     UPSTREAM,
-    AboveReport,
     DeviceState,
     Direction,
     Environment,
@@ -28,6 +27,7 @@ from drlctl.envs.simulation.compiled.state import (
     NumberedTransfer,
     QueueReport,
     ScheduledEvent,
+    UpstreamReport,
     World,
 )
 from drlctl.runtime.core import accounts
@@ -161,7 +161,7 @@ def tick(world: World, index: int) -> int:
     ping.time_s = now_s
     ping.was_alone = not world.hops[hop.owner].num_transfers
     charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
-    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, hop.above.num_others, now_s):
+    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, hop.upstream_report.num_others, now_s):
         send_probe(world, index)
         return 2
     return 1
@@ -221,7 +221,7 @@ def has_server(hop: Hop, tier: int) -> bool:
     """Whether the last Pong on a hop has reported on the EDGE or the CLOUD."""
     if hop.leads_to_cloud:
         return tier != EDGE and hop.pong_at_s > 0
-    return hop.pong_at_s > 0 if tier == EDGE else hop.above.reaches_cloud
+    return hop.pong_at_s > 0 if tier == EDGE else hop.upstream_report.reaches_cloud
 
 
 def list_node_hops(world: World, node: int) -> range:
@@ -314,12 +314,12 @@ def on_pong(world: World, event: ScheduledEvent) -> None:
     """Store the reports that only a Pong carries, and measure the link."""
     hop = world.hops[event.hop]
     hop.pong_at_s = event.at_s
-    hop.above.mean_jobs = event.above.mean_jobs
-    hop.above.others_share = event.above.others_share
-    hop.above.others_load = event.above.others_load
-    hop.above.num_others = event.above.num_others
+    hop.upstream_report.mean_jobs = event.upstream_report.mean_jobs
+    hop.upstream_report.others_share = event.upstream_report.others_share
+    hop.upstream_report.others_load = event.upstream_report.others_load
+    hop.upstream_report.num_others = event.upstream_report.num_others
     if world.nodes[hop.upper].tier == EDGE:
-        _copy_above(event.above, hop.above)
+        _copy_upstream_report(event.upstream_report, hop.upstream_report)
     # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when the ping was sent.
     if event.transfer != NONE:
         on_ack(world, event.hop, event.transfer, event.at_s)
@@ -335,7 +335,7 @@ def copy_queue(source: QueueReport, target: QueueReport) -> None:
     target.slowdown = source.slowdown
 
 
-def _copy_above(source: AboveReport, target: AboveReport) -> None:
+def _copy_upstream_report(source: UpstreamReport, target: UpstreamReport) -> None:
     copy_queue(source.cloud, target.cloud)
     target.cloud_jobs = source.cloud_jobs
     target.cloud_share = source.cloud_share

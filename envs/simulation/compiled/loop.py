@@ -14,7 +14,7 @@ again to go on. A fork is a copy of the environments, in which `EpisodeBatch.com
 A hop is the connection from a `lower` node to an `upper` one. A `Demand` has the work and the bytes that a request needs on its way.
 A request is open from its admission until it ends. Its `place` is its index in `world.requests`.
 An exit path is a decision together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
-Nodes are numbered tier by tier, so a node below `len(world.devices)` is a device.
+Nodes are numbered tier by tier, so a downstream node `len(world.devices)` is a device.
 """
 
 from __future__ import annotations
@@ -337,7 +337,7 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     elif kind < state.PONG:  # PING or PROBE
         servers.on_ping(world, event)
     elif kind <= state.LOSS:  # a message on its way down
-        _receive_from_above(world, event)
+        _receive_from_upstream(world, event)
     elif kind == state.DECIDED:
         device.on_decided(world, world.requests[event.request])
     elif kind == state.START:
@@ -363,7 +363,7 @@ def _on_start(world: World) -> None:
         device.on_start(world, node)
 
 
-def _receive_from_above(world: World, event: ScheduledEvent) -> None:
+def _receive_from_upstream(world: World, event: ScheduledEvent) -> None:
     hops.note_message(world.hops[event.hop], event.at_s)
     hops.on_receipt(world, event)
     if event.kind == state.PONG:

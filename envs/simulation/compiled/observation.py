@@ -1,7 +1,7 @@
 """The device's observation of a request, in the compiled simulator. Live devices use runtime/core/device/observer.py.
 
 An observation is a list of numbers, `raw`. `World` is here the state of one environment (state.py). A hop is the link from a node to
-one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `above`, the rest of its last report.
+one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
 
 
 def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[float]) -> None:
-    report = uplink.above
+    report = uplink.upstream_report
     waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
     jobs = compute_contention(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
     for row in range(len(jobs)):
@@ -113,11 +113,11 @@ def _observe_links(uplink: Hop, now_s: float, raw: MutableSequence[float]) -> No
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.compute_age_s(uplink.estimate, now_s)
     raw[UPLINK_ANSWER] = link_estimate.get_recent_answer_s(uplink.estimate, now_s)
-    raw[WAN_ANSWER] = uplink.above.wan_answer_s
-    raw[WAN_RATE] = uplink.above.wan_bytes_per_s
-    raw[WAN_DELAY] = uplink.above.wan_delay_s
-    raw[WAN_AGE] = uplink.above.wan_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
-    raw[NEIGHBOURS_LOAD] = uplink.above.others_load
+    raw[WAN_ANSWER] = uplink.upstream_report.wan_answer_s
+    raw[WAN_RATE] = uplink.upstream_report.wan_bytes_per_s
+    raw[WAN_DELAY] = uplink.upstream_report.wan_delay_s
+    raw[WAN_AGE] = uplink.upstream_report.wan_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
+    raw[NEIGHBOURS_LOAD] = uplink.upstream_report.others_load
 
 
 def _observe_servers(uplink: Hop, load: HopLoad, now_s: float, raw: MutableSequence[float]) -> None:
@@ -130,12 +130,12 @@ def _observe_servers(uplink: Hop, load: HopLoad, now_s: float, raw: MutableSeque
         raw[EDGE_AGE] = hops.compute_report_age_s(uplink, uplink.queue_at_s, now_s)
     else:
         raw[EDGE_AGE] = UNKNOWN_AGE_S
-    if reaches_edge and uplink.above.reaches_cloud:
+    if reaches_edge and uplink.upstream_report.reaches_cloud:
         raw[CLOUD_REACHABLE] = 1.0
         raw[CLOUD_BACKLOG] = load.cloud_s
         raw[CLOUD_OWN] = load.num_in_cloud
-        raw[CLOUD_WAITING] = uplink.above.cloud.num_waiting
-        raw[CLOUD_AGE] = uplink.above.cloud_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
+        raw[CLOUD_WAITING] = uplink.upstream_report.cloud.num_waiting
+        raw[CLOUD_AGE] = uplink.upstream_report.cloud_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
     else:
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 

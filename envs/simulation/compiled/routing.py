@@ -88,7 +88,7 @@ def describe_load(world: World, index: int, request: SimulatedRequest) -> tuple[
 def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     hop = world.hops[index]
     edge = world.nodes[hop.upper]
-    report = hop.above
+    report = hop.upstream_report
     route = hop.route
     load, uplink_bytes, overdue_s = describe_load(world, index, request)
     route.num_own = dispatcher.count_waiting(world, index)

@@ -10,7 +10,18 @@ import math
 
 from drlctl.envs.simulation.compiled import attempts, estimator, hops, pipeline, workers
 from drlctl.envs.simulation.compiled.events import release, use
-from drlctl.envs.simulation.compiled.state import EDGE, NONE, PING, PONG, REFUSAL, AboveReport, Hop, ScheduledEvent, SimulatedAttempt, World
+from drlctl.envs.simulation.compiled.state import (
+    EDGE,
+    NONE,
+    PING,
+    PONG,
+    REFUSAL,
+    Hop,
+    ScheduledEvent,
+    SimulatedAttempt,
+    UpstreamReport,
+    World,
+)
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.core.peers import contention, link_estimate
 from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
@@ -35,7 +46,7 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     hop.counted_s += load_s
     stay_s = workers.estimate_wait_s(world, hop.upper, math.inf) + load_s if load_s else 0.0
     contention.add_job(server.jobs, stay_s, event.at_s)
-    contention.add_job(hop.jobs_above, stay_s, event.at_s)
+    contention.add_job(hop.upstream_jobs, stay_s, event.at_s)
     attempt.estimate.remainder_s = 0.0
     if demand.top > server.tier:
         estimator.update(world, attempt, estimator.NOTHING_AHEAD)
@@ -116,10 +127,10 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     pong.time_s = event.time_s  # when the ping was sent
     pong.was_alone = event.was_alone
     hop = world.hops[event.hop]
-    pong.above.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
-    pong.above.others_share = contention.compute_others_share(server.jobs, hop.jobs_above, now_s)
-    hop.window = contention.count_node(server.below, hop.window, now_s)
-    pong.above.num_others = contention.count_others(server.below)
+    pong.upstream_report.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
+    pong.upstream_report.others_share = contention.compute_others_share(server.jobs, hop.upstream_jobs, now_s)
+    hop.window = contention.count_node(server.downstream, hop.window, now_s)
+    pong.upstream_report.num_others = contention.count_others(server.downstream)
     if hop.lower >= len(world.devices):  # only a device gets the rest of the report
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT * hop.heartbeat.period_s:
@@ -127,17 +138,17 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
         # The next measurement counts only the work that others offer from now on.
         hop.counted_s = server.offered_s
         hop.counted_at_s = now_s
-    pong.above.others_load = hop.others_load
+    pong.upstream_report.others_load = hop.others_load
     if server.tier == EDGE:
-        _report_above(world.hops[server.first_hop], now_s, pong.above)
-        pong.above.reaches_cloud &= world.env.constants.has_cloud
+        _report_upstream(world.hops[server.first_hop], now_s, pong.upstream_report)
+        pong.upstream_report.reaches_cloud &= world.env.constants.has_cloud
 
 
-def _report_above(wan: Hop, now_s: float, report: AboveReport) -> None:
+def _report_upstream(wan: Hop, now_s: float, report: UpstreamReport) -> None:
     hops.copy_queue(wan.queue, report.cloud)
     report.reaches_cloud = wan.heartbeat.is_reachable
-    report.cloud_jobs = wan.above.mean_jobs if wan.heartbeat.is_reachable else 0.0
-    report.cloud_share = wan.above.others_share
+    report.cloud_jobs = wan.upstream_report.mean_jobs if wan.heartbeat.is_reachable else 0.0
+    report.cloud_share = wan.upstream_report.others_share
     report.wan_jobs = contention.compute_mean_jobs(wan.jobs, now_s)
     report.cloud_age_s = hops.compute_report_age_s(wan, wan.queue_at_s, now_s)
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s

@@ -247,8 +247,8 @@ class NodeWorkers:
     """A job that does not start alone takes this many times its `work_s`, because it lacks the other cores."""
     max_waiting: int
     jobs: RecentJobs
-    below: NodeCount
-    """The count of the nodes below that have recently sent a heartbeat."""
+    downstream: NodeCount
+    """The count of the downstream nodes that have recently sent a heartbeat."""
     first_step: int = 0
     """Its index into `World.time_factors` at time 0."""
     first: int = 0
@@ -290,7 +290,7 @@ class QueueReport:
 
 
 @dataclass(slots=True)
-class AboveReport:
+class UpstreamReport:
     """The contents of a Pong besides the node's own queue. A Pong from the cloud has only the first four fields."""
 
     mean_jobs: float = 0.0
@@ -330,7 +330,7 @@ class ScheduledEvent:
     first_arrival: int
     queue: QueueReport
     """These three are the receipt of a message that goes down."""
-    above: AboveReport
+    upstream_report: UpstreamReport
 
 
 @dataclass(slots=True)
@@ -354,7 +354,7 @@ class Direction:
 
 @dataclass(slots=True)
 class Hop:
-    """A link, and what its lower node knows about it and about the nodes above."""
+    """A link, and what its lower node knows about it and about the upstream nodes."""
 
     lower: int
     upper: int
@@ -368,7 +368,7 @@ class Hop:
     heartbeat: Heartbeat
     jobs: RecentJobs
     """Recent requests that an edge has tried to send over this hop, if it is a wan."""
-    jobs_above: RecentJobs
+    upstream_jobs: RecentJobs
     """Recent jobs of the upper node that came over this hop."""
     estimate: LinkEstimate = field(default_factory=LinkEstimate)
     leads_to_cloud: bool = False
@@ -384,7 +384,7 @@ class Hop:
     queue: QueueReport = field(default_factory=QueueReport)
     queue_at_s: float = 0.0
     """When the report in `queue` arrived."""
-    above: AboveReport = field(default_factory=AboveReport)
+    upstream_report: UpstreamReport = field(default_factory=UpstreamReport)
     pong_at_s: float = 0.0
 
     route: Route = field(default_factory=Route)

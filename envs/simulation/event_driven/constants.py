@@ -56,8 +56,8 @@ class SimulationConstants:
         device = NodeConfig(name="device", tier="device", topology=self.topology, limits=scenario.episode_limits)
         self.configs = make_node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:
-            below = [config for config in self.configs if config.tier != "cloud"]
-            self.configs = [replace(config, upstream="") if config.tier == "edge" else config for config in below]
+            downstream = [config for config in self.configs if config.tier != "cloud"]
+            self.configs = [replace(config, upstream="") if config.tier == "edge" else config for config in downstream]
 
     def get_worker(self, node: NodeConfig) -> Worker:
         """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""

@@ -135,7 +135,7 @@ class EventEpisode:
         if not self._constants.profile.has_cloud:
             del starts_s[0]
         for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
-            node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, below=b""))
+            node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, downstream=b""))
             self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.spec.tier, 0))
         return zero_s
 

@@ -185,7 +185,7 @@ class Routes:
 
     def _compute_time_factor(self, server: NodeTelemetry, hosted: HostedModel) -> float:
         """A server's computing time relative to that of the home edge. Cost models follow the speeds that the home edge reports."""
-        home = (*self._node.speeds, server)[1]  # `speeds` begins with the device; without a report from above, `server` stands in
+        home = (*self._node.speeds, server)[1]  # `speeds` begins with the device; without a report from upstream, `server` stands in
         factor = server.compute_time_factor(home, hosted.version)
         if server.tier == "cloud":
             return factor * compute_cloud_time_factor(hosted.manifest)

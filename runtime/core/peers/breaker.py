@@ -36,7 +36,7 @@ class Breaker:
 
 
 class Breakers:
-    """The breakers of a peer and of the tiers above it."""
+    """The breakers of a peer and of the upstream tiers."""
 
     def __init__(self) -> None:
         self._breakers: dict[Tier, Breaker] = {}

@@ -1,7 +1,7 @@
 """The connection to a node that takes work: reachability, telemetry, link estimates and messages to send.
 
     this node sends    the peer answers    this node learns
-    Ping               Pong                the round-trip time, and the telemetry of the peer and of the nodes above it
+    Ping               Pong                the round-trip time, and the telemetry of the peer and of the upstream nodes
     Ping with PROBE    Pong                the rate up, while no other payload measures it
     Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the response is large
 

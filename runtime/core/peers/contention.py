@@ -1,6 +1,6 @@
 """Contention: how many jobs of other devices wait at a shared server or link. The queue price charges a request for delaying them.
 
-    a server or a link    adds up how long the jobs of the nodes below will stay. By Little's law, that is their mean number there
+    a server or a link    adds up how long the jobs of the downstream nodes will stay. By Little's law, that is their mean number there
     its Pong              has this number, and the share of the jobs that came from other nodes than the receiver
     a device              multiplies the two
 

@@ -1,13 +1,13 @@
 """A node's view of those below it: which nodes send it pings, and how much work each of them offers.
 
-A node below sends a Ping as its heartbeat, and sometimes a large second one, a probe, to measure its link.  The Pong tells it three
+A downstream node sends a Ping as its heartbeat, and sometimes a large second one, a probe, to measure its link.  The Pong tells it three
 things about the other nodes (contention.py), so that it can predict the delays that it meets and causes:
 
     measure_others_load     the seconds of work that they offer each second
     compute_others_share    their share of the recent jobs
     count_others            how many of them have sent a heartbeat lately
 
-A node that will stop waits until no node below needs it.
+A node that will stop waits until no downstream node needs it.
 Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for answers.
 """
 
@@ -23,7 +23,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PRESENT_S = 1.0
-"""A node that will stop waits this long for the next ping of a node below, from when that is due."""
+"""A node that will stop waits this long for the next ping of a downstream node, from when that is due."""
 MAX_ARRIVALS = 256
 """Most acknowledgements that wait for a receipt."""
 SHORTEST_COUNT = 0.75
@@ -59,7 +59,7 @@ class Downstream:
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
         self.jobs = RecentJobs(MEMORY_PERIODS * period_s)
-        """Recent jobs from all nodes below."""
+        """Recent jobs from all downstream nodes."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
 
     def register(self, peer: bytes, at_s: float) -> None:
@@ -137,12 +137,12 @@ class Downstream:
         self._nodes.pop(peer, None)
 
     def is_needed(self, at_s: float) -> bool:
-        """Whether a node below may still send work: it has pinged lately, and has not confirmed that this node may stop."""
+        """Whether a downstream node may still send work: it has pinged lately, and has not confirmed that this node may stop."""
         return any(not node.is_released and at_s - node.pinged_at_s < self._period_s + PRESENT_S for node in self._nodes.values())
 
     @property
-    def below(self) -> list[bytes]:
-        """The nodes of the tier below. Some may have gone."""
+    def peers(self) -> list[bytes]:
+        """The nodes of the downstream tier. Some may have gone."""
         return list(self._nodes)
 
     def send_control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:

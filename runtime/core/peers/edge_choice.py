@@ -17,7 +17,7 @@ The table is a `Peers`. A peer's `name` is its address, and an empty name stands
     by_name    all known edges
     above      the home edge
     further    the other edges that get requests
-    routes     `above` and `further`
+    routes     `upstream` and `further`
     active     `routes`, and former edges that still hold requests
 
 An edge is ready if it answers, is not stopping, is trusted, and has the device's models.
@@ -52,7 +52,7 @@ UNTRUSTED = "its key lacks the role edge"
 
 
 class EdgeChoice:
-    """Fills the table of a device's peers, and chooses the node above. `versions`: the device's models -> their versions.
+    """Fills the table of a device's peers, and chooses the upstream node. `versions`: the device's models -> their versions.
 
     `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may send data to another address.
     If the connection of `peers` has a name, the listed edges are used at once, whatever they offer.
@@ -68,16 +68,16 @@ class EdgeChoice:
         trusts: Callable[[str], bool],
         link_to: Callable[[str], str] | None = None,
     ) -> None:
-        assert peers.above is not None, "a device with edges has a connection"
+        assert peers.upstream is not None, "a device with edges has a connection"
         self._name = name[:MAX_NAME_CHARS] or "device"
         self._versions = versions
         self._peers = peers
         self._trusts = trusts
         self._link_to = link_to
-        self._preset_address = peers.above.name
+        self._preset_address = peers.upstream.name
         """Address of the edge that is used without waiting for an offer; empty if the device first asks for offers."""
-        self._nobody = Peer(peers.above.connection.clone_for(b""))
-        """The node above while no edge is ready."""
+        self._nobody = Peer(peers.upstream.connection.clone_for(b""))
+        """The upstream node while no edge is ready."""
         self._listed = [address.encode() for address in listed]
         self._announced: list[bytes] = []
         self._noted: set[tuple[bytes, str]] = set()
@@ -95,7 +95,7 @@ class EdgeChoice:
 
     @property
     def _current(self) -> Peer:
-        return self._peers.above or self._nobody
+        return self._peers.upstream or self._nobody
 
     def _find_or_make_peer(self, address: bytes) -> Peer:
         return self._peers.by_name.get(address) or Peer(self._nobody.connection.clone_for(address))

@@ -1,6 +1,6 @@
 """The table of peers: the nodes to which this one may send work.
 
-A device's peers are its edges. One of them is its home edge, the node above. It keeps the others ready (edge_choice.py), or uses them as
+A device's peers are its edges. One of them is its home edge, the upstream node. It keeps the others ready (edge_choice.py), or uses them as
 further routes (runtime/core/routes.py).
 An edge's only peer is the cloud. The cloud has none.
 """
@@ -237,38 +237,38 @@ class Peers:
     """The peers of one node."""
 
     def __init__(self, up: Connection | None = None) -> None:
-        self.above = Peer(up) if up is not None else None
+        self.upstream = Peer(up) if up is not None else None
         """The peer that gets the stages of the next tier; None on the topmost node."""
         self.up = up
-        """The connection to `above`."""
+        """The connection to `upstream`."""
         self.further: list[Peer] = []
         """The other edges to which a device sends requests."""
-        self.routes = [self.above] if self.above is not None else []
-        """The peers that may get the stages of the next tier: `above`, then `further`."""
+        self.routes = [self.upstream] if self.upstream is not None else []
+        """The peers that may get the stages of the next tier: `upstream`, then `further`."""
         self.active = self.routes.copy()
         """The peers that get heartbeats: all routes, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
         """Address -> peer, for all known peers. On a device, edge_choice.py adds the edges that are not in use."""
 
     def find(self, route: bytes | None) -> Peer | None:
-        """The first server of a route. That is `above` for None, and for a route that was given up."""
+        """The first server of a route. That is `upstream` for None, and for a route that was given up."""
         for peer in self.further:
             if peer.connection.name == route:
                 return peer
-        return self.above
+        return self.upstream
 
     def use(self, peer: Peer) -> None:
-        """Make this peer the node above."""
+        """Make this peer the upstream node."""
         if peer in self.further:
             self.further.remove(peer)
         else:
             self._activate(peer)
-        self.above = peer
+        self.upstream = peer
         self.up = peer.connection
         self.routes = [peer, *self.further]
 
     def add_route(self, peer: Peer) -> None:
-        """Use this edge beside the node above."""
+        """Use this edge beside the upstream node."""
         self._activate(peer)
         self.further.append(peer)
         self.routes.append(peer)

@@ -105,7 +105,7 @@ class TenantQueue:
         """Count a request that is only passed on towards its tenant's rate limit. Returns None if it may pass."""
         quota = self._quotas.get(tenant)
         if quota is None:
-            return None  # a tenant of a node above
+            return None  # a tenant of an upstream node
         retry_after_s = quota.wait_s(0.0, at_s)
         if retry_after_s > 0:
             return _refuse_over_quota(tenant, retry_after_s)

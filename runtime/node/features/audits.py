@@ -193,7 +193,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
     def _expect_s(self, original: DeviceRequest, decision: Decision, is_urgent: bool, at_s: float) -> float:
         """The duration of an audit with this decision; infinite if it may not use the servers."""
         attempt = Attempt(original, original.hosted.plan(decision))
-        estimate = self._node.pipeline.estimator.update(attempt, self._node.peers.above, at_s)
+        estimate = self._node.pipeline.estimator.update(attempt, self._node.peers.upstream, at_s)
         if attempt.plan.top > DEVICE:
             up = self._node.peers.up
             servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own

@@ -84,8 +84,8 @@ class Configurator(Protocol):
         """The present address of the controller."""
 
     @property
-    def above(self) -> tuple[str, ...]:
-        """The present addresses of the servers above, the preferred first."""
+    def upstreams(self) -> tuple[str, ...]:
+        """The present addresses of the upstream servers, the preferred first."""
 
     @property
     def condition(self) -> Condition:

@@ -129,7 +129,7 @@ class SpeedMeter:
     def report_speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
         """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
 
-        `is_needed`: whether the node is in use: a node below has pinged lately, or this device has had a request.
+        `is_needed`: whether the node is in use: a downstream node has pinged lately, or this device has had a request.
         """
         self._find_versions()
         while self._thread.done:

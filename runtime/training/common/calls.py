@@ -263,7 +263,7 @@ class JobNode(Coroutines):
     # ------------------------------------------------------------ the client
 
     async def send_heartbeats(self, num_examples: int) -> None:
-        """Join the node above, and keep telling it whether this node is busy."""
+        """Join the upstream node, and keep telling it whether this node is busy."""
         name = self.ports.name
         while True:
             heartbeat = Join(

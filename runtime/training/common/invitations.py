@@ -89,14 +89,14 @@ class Invitations:
         `session`: the connection of the trainer's process that runs the job. An answer is final if the device is ready or has refused.
         A newly signed invitation goes to all devices again. A FitReport marks the end of the answers.
         """
-        below = self._ports.downstream.below
+        downstream = self._ports.downstream.peers
         known = self._answers if invite.terms == self._terms else {}
         self._job = invite.job
         self._terms = invite.terms
         answers = [replace(answer, request_id=invite.request_id) for answer in known.values()]
-        self._answers = {peer: answer for peer, answer in known.items() if peer in below and answer.is_final}
+        self._answers = {peer: answer for peer, answer in known.items() if peer in downstream and answer.is_final}
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)
-        for peer in below:
+        for peer in downstream:
             if peer not in self._answers:
                 self._ports.down(peer, invite)
         for answer in answers:
@@ -105,7 +105,7 @@ class Invitations:
 
     def on_enrolment(self, device: bytes, enrolment: Enrolment) -> None:
         """Keep a device's answer."""
-        if enrolment.job == self._job and device in self._ports.downstream.below:
+        if enrolment.job == self._job and device in self._ports.downstream.peers:
             self._answers.pop(device, None)
             self._answers[device] = enrolment
 
@@ -115,5 +115,5 @@ class Invitations:
             return
         self._job = ""
         self._answers = {}
-        for peer in self._ports.downstream.below:
+        for peer in self._ports.downstream.peers:
             self._ports.down(peer, stop)

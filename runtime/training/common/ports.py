@@ -26,14 +26,14 @@ TRANSFER_BASE = NUM_REQUEST_IDS
 
 
 class Ports:
-    """A node's connections to the node above and the nodes below."""
+    """A node's connections to the node above and the downstream nodes."""
 
     def __init__(self, spec: NodeSpec, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
         self.name = spec.name
         self.downstream = downstream
         self.out: list[Instruction] = []
         self.last_transfer = -1
-        """Id of the last transfer to the node above."""
+        """Id of the last transfer to the upstream node."""
         self.radio_joules = 0.0
         """Modelled energy of the transfers since the last `take_joules`."""
         self._sent_at_s = 0.0
@@ -42,24 +42,24 @@ class Ports:
         self._ids = itertools.count(TRANSFER_BASE)
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
-        """Send to the node above; None if it is not reachable. Only a transfer needs the time."""
-        above = self._peers.up
-        if above is None or not above.is_reachable:
+        """Send to the upstream node; None if it is not reachable. Only a transfer needs the time."""
+        upstream = self._peers.up
+        if upstream is None or not upstream.is_reachable:
             return None
         if payload.frames:
             self.last_transfer = next(self._ids)
             self._sent_at_s = at_s
-            send = above.send_payload(self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s)
+            send = upstream.send_payload(self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s)
             if self._power is not None:
                 sent = Transmission(at_s=0.0, num_bytes=send.num_bytes, duration_s=send.sending_s)
                 self.radio_joules += compute_active_joules(self._power[1], sent)
         else:
-            send = above.send_control(message)
+            send = upstream.send_control(message)
         self.out.append(send)
         return send
 
     def down(self, peer: bytes, message: Message, payload: Payload = NO_PAYLOAD) -> int:
-        """Send to a node below, or to a session. Returns the size in bytes."""
+        """Send to a downstream node, or to a session. Returns the size in bytes."""
         if payload.frames:
             transfer = next(self._ids)
             send = self.downstream.send_payload(peer, transfer, replace(message, request_id=transfer), payload)
@@ -70,13 +70,13 @@ class Ports:
 
     @property
     def unacknowledged_bytes(self) -> int:
-        """Bytes of the last transfer to the node above that are not yet acknowledged."""
+        """Bytes of the last transfer to the upstream node that are not yet acknowledged."""
         if self._peers.up is None:
             return 0
         return self._peers.up.unacknowledged_bytes(self.last_transfer)
 
     def is_sending(self, at_s: float) -> bool:
-        """Whether the last transfer to the node above seems to be still on the link."""
+        """Whether the last transfer to the upstream node seems to be still on the link."""
         return self.unacknowledged_bytes > 0 and at_s < self._sent_at_s + STALLED_S
 
     def take_joules(self, compute_s: float) -> float:

@@ -62,7 +62,7 @@ class ServerTrainer:
         return self._aggregation.combine(task, self._folder)
 
     def encode(self, task: Encode) -> EncodedUpdate:
-        """An edge's update for the node above. Raises the errors of compressors, and OSError."""
+        """An edge's update for the upstream node. Raises the errors of compressors, and OSError."""
         written = self._codec.write(task.weights - task.start, None, number=task.round, sent_round=task.sent_round)
         if self._folder is not None:
             self._codec.save(self._folder)

@@ -99,7 +99,7 @@ def test_every_metric_has_values() -> None:
     assert expected <= names
 
 
-def test_a_node_without_a_node_above_has_no_link() -> None:
+def test_a_node_without_a_upstream_node_has_no_link() -> None:
     """And one that has lost it says so."""
     assert "drlctl_node_upstream_up{}" not in samples(health_of(make_node("cloud", upstream=False)))
     edge = make_node("edge")

@@ -62,7 +62,7 @@ def test_it_says_first_what_is_down() -> None:
     assert screen(status).startswith("cloud is DOWN")
 
 
-def test_a_device_tells_about_the_nodes_above() -> None:
+def test_a_device_tells_about_the_upstream_nodes() -> None:
     """So its address is enough to see their queues."""
     rows = [line.split() for line in screen(build_status({"tcp://device": device_after()})).splitlines()]
     assert ["edge", "up", "2", "250", "ms"] in [row[:5] for row in rows]

@@ -53,7 +53,7 @@ class DegradingSite(ExactSite):
     def make(self, name: str) -> Machine:
         if name != DEVICE:
             return super().make(name)
-        spec = replace(make_spec(name, max_waiting=64), has_fixed_times=True, slowdowns_above=(1.0, 1.0))
+        spec = replace(make_spec(name, max_waiting=64), has_fixed_times=True, upstream_slowdowns=(1.0, 1.0))
         return make_device(policy=self.policy, limits=self._limits, spec=spec, max_in_flight=64, manifest=LADDER)
 
     def play(self, load: float, **fields: Any) -> list[Outcome]:

@@ -73,7 +73,7 @@ def test_the_policy_decides_with_old_reports() -> None:
     assert start(make_bundle()).decide(make_observation(edge__age_s=3.0, cloud__age_s=3.0)).reason == "policy"
 
 
-def test_without_the_tiers_above_the_policy_decides_for_the_device() -> None:
+def test_without_the_upstream_tiers_the_policy_decides_for_the_device() -> None:
     observation = make_observation(edge__age_s=1e3, edge__reachable=False, cloud__age_s=1e3, cloud__reachable=False)
     decision, reason, _ = start(make_bundle()).decide(observation)
     cost_model = make_cost_model()

@@ -65,7 +65,7 @@ def tier_of_request(device: DeviceMachine, request_id: int, at_s: float) -> Tier
 
 
 @pytest.mark.parametrize(
-    ("own", "above", "expected"),
+    ("own", "upstreams", "expected"),
     [
         (20.0, {"edge": 1.0}, "edge"),
         (0.05, {"edge": 1.0}, "device"),
@@ -74,9 +74,9 @@ def tier_of_request(device: DeviceMachine, request_id: int, at_s: float) -> Tier
         (20.0, {"edge": 0.1, "cloud": 10.0}, "edge"),
     ],
 )
-def test_the_first_request_goes_to_the_fastest_machine(own: float, above: dict[str, float], expected: Tier) -> None:
+def test_the_first_request_goes_to_the_fastest_machine(own: float, upstreams: dict[str, float], expected: Tier) -> None:
     device = started(own)
-    hear(device, 0.71, **above)
+    hear(device, 0.71, **upstreams)
     assert tier_of_request(device, 1, 0.72) == expected
 
 

@@ -186,8 +186,8 @@ def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, is_dire
         site.start(name, tier, place=Place(port=7000))
     site.registry.follow(SiteFacts(has_direct_route=is_direct))
     names = {key.public: name for name, key in site.keys.items()}
-    above = {name: [names[server.key] for server in site.start(name, tier).above] for name, tier in tiers.items()}
-    assert above == {"pi": of_device, "box": ["big"], "big": []}
+    upstreams = {name: [names[server.key] for server in site.start(name, tier).upstreams] for name, tier in tiers.items()}
+    assert upstreams == {"pi": of_device, "box": ["big"], "big": []}
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ def test_a_device_learns_where_an_edge_is(site: Site, tmp_path: Path, source: st
     RunningMember(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
     assert Keyring(tmp_path / "keys").list_edges() == tuple(f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts)
     site.registry = Registry(site.folder)
-    assert site.start("pi", "device").above == membership.above, "the controller knows it after a restart"
+    assert site.start("pi", "device").upstreams == membership.upstreams, "the controller knows it after a restart"
 
 
 def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) -> None:

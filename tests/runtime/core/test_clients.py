@@ -70,12 +70,12 @@ def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[ob
     """Messages to device A after each step.  Before the steps in `starts`, device B starts an episode."""
     node, at_s, by_step = make_node("edge"), 1.0, list[list[object]]()
     node.handle(start(A, at_s))  # so that the client's number and the messages' sizes are the same in both runs
-    running, above = list[tuple[int, bool]](), list[Work]()
+    running, upstream = list[tuple[int, bool]](), list[Work]()
 
     def do(event: Event) -> None:
         out = node.handle(event)
         running.extend((run.request_id, run.exit is not None) for run in runs(out))
-        above.extend(passed_up(out))
+        upstream.extend(passed_up(out))
         by_step[-1] += messages_to(out, A)
 
     for index, (kind, *rest) in enumerate(steps):
@@ -89,8 +89,8 @@ def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[ob
         elif kind == "done" and running:
             request_id, ends_here = running.pop(0)
             do(computed(request_id, at_s - 0.01, at_s, [LOGITS if ends_here else features()]))
-        elif kind == "answer" and above:
-            message = above.pop(0)
+        elif kind == "answer" and upstream:
+            message = upstream.pop(0)
             result = Result(request_id=message.request_id, client=message.client, exit=1, spans=(Span(),))
             do(received(result, [LOGITS], at_s=at_s, source="up"))
         else:
@@ -134,7 +134,7 @@ def test_a_resumed_episode_moves_the_links_of_all_tiers_and_drops_nothing() -> N
     edge.handle(work(2, 9.0, (0, 3), 0, peer=A))
     out = edge.handle(received(ResumeEpisode(seed=4, elapsed_s=2.0), at_s=9.0, peer=B))
     (restart,) = [item for item in out if isinstance(item, RestartLinks)]
-    assert (restart.seed, restart.zero_s, restart.below) == (4, 7.0, B)
+    assert (restart.seed, restart.zero_s, restart.downstream) == (4, 7.0, B)
     assert sent(out, "up") == [ResumeEpisode(seed=4, elapsed_s=2.0, client=restart.client)]
     assert len(edge.node.pipeline.requests) == 1
 

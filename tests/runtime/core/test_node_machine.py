@@ -30,7 +30,7 @@ from tests.runtime.protocol_helpers import (
     decision,
     episode_started,
     features,
-    hear_from_above,
+    hear_from_upstream,
     image,
     make_node,
     received,
@@ -188,7 +188,7 @@ def test_an_episode_drops_delayed_messages() -> None:
     (passed_up,) = [item for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1)) if isinstance(item, Send) and item.target == "up"]
     cancel, drop, *others = edge.handle(start_episode(1, 1.1))
     assert cancel.message == Cancel(request_id=7)
-    assert drop == RestartLinks(client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, below=b"client")
+    assert drop == RestartLinks(client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, downstream=b"client")
     assert [type(message) for message in sent(others, "up")] == [StartEpisode, Ping]
     assert {extract_client(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}
 
@@ -236,10 +236,10 @@ def test_pong_carries_own_and_upper_telemetry_aged() -> None:
 def test_pings_keep_their_period() -> None:
     """There is one ping per period, even if a tick was late."""
     edge = make_node()
-    hear_from_above(edge, 10.0)
+    hear_from_upstream(edge, 10.0)
     assert len([m for m in sent(edge.handle(tick(10.0)), "up") if isinstance(m, Ping)]) >= 1
     assert sent(edge.handle(tick(10.05)), "up") == []
-    hear_from_above(edge, 10.3)
+    hear_from_upstream(edge, 10.3)
     assert len(sent(edge.handle(tick(10.35)), "up")) == 1
     assert edge.next_tick_at_s == pytest.approx(10.4)
 
@@ -345,6 +345,6 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         (failure,) = sent(answer, "down")
         assert isinstance(failure, Failure)
         assert (failure.request_id, failure.status) == (3, "internal")
-        assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"below"))[1:] == [CutOff(peer=b"below")]
+        assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"downstream"))[1:] == [CutOff(peer=b"downstream")]
     assert isinstance(only(sent(edge.handle(received(Ping(sequence=1), at_s=1.0)), "down"), Pong), Pong)
     assert edge.node.counters["faults"] == 2

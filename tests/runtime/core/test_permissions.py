@@ -83,7 +83,7 @@ def test_each_message_needs_a_role(keyring: Keyring, message: Message, roles: se
     assert not permissions(None).find_refusal("down", message, None), "without keys the sender is a process of this host"
 
 
-def test_nodes_above_and_controllers_only_answer(keyring: Keyring) -> None:
+def test_upstream_nodes_and_controllers_only_answer(keyring: Keyring) -> None:
     """With and without keys."""
     for rules in (permissions(keyring), permissions(None)):
         assert [bool(rules.find_refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [
@@ -122,6 +122,6 @@ def test_an_edge_is_trusted_by_its_key(keyring: Keyring) -> None:
 
 
 def test_every_role_has_messages() -> None:
-    """The table has no message that a node never receives from below."""
+    """The table has no message that a node never receives from downstream."""
     assert set(ALLOWED) == set(get_args(Role))
     assert not any(kind in kinds for kinds in ALLOWED.values() for kind in (Pong, Refused))

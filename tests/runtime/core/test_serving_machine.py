@@ -43,11 +43,11 @@ def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BA
         tenancy=tenancy,
         batching=batching,
         fixed_fractions={"tiny": {"fp32": 0.5}},
-        slowdowns_above=(1.0,),
+        upstream_slowdowns=(1.0,),
     )
     up = Connection(period_s=0.1, timeout_s=1.0)
     edge = server_of(spec, HostedModels([manifest or open_manifest()]), up, Downstream())
-    make.hear_from_above(edge, 0.6)
+    make.hear_from_upstream(edge, 0.6)
     return edge
 
 
@@ -168,7 +168,7 @@ def test_admission_includes_upstream_time() -> None:
 @pytest.mark.parametrize(("cuts", "remainder_s"), [((1, 2), 1.5 * 0.01 + 2 * 0.011 + 0.05), ((0, 3), 1.5 * 0.031 + 0.01), ((3, 3), 0.0)])
 def test_the_least_time_upstream_by_hand(cuts: tuple[int, int], remainder_s: float) -> None:
     """It consists of link delays in both directions and computing."""
-    device = make.make_device(spec=msgspec.structs.replace(make.make_spec("device"), slowdowns_above=(1.0, 2.0)))
+    device = make.make_device(spec=msgspec.structs.replace(make.make_spec("device"), upstream_slowdowns=(1.0, 2.0)))
     nodes = (NodeTelemetry(tier="edge", slowdown=1.5), NodeTelemetry(tier="cloud", slowdown=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     device.node.peers.up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)

@@ -53,7 +53,7 @@ MEASURED = msgspec.structs.replace(tiny_manifest(), variants={"fp32": VARIANT})
 
 
 def upstream(address: str = "") -> Connection:
-    """A connection to the node above."""
+    """A connection to the upstream node."""
     return Connection(PERIOD_S, TIMEOUT_S, address.encode())
 
 

@@ -47,7 +47,7 @@ MAKERS: dict[str, Callable[[], Machine]] = {
     OTHER: machines.edge,
     CLOUD: machines.cloud,
 }
-ABOVE = {DEVICE: EDGE, EDGE: CLOUD, OTHER: CLOUD}
+UPSTREAM = {DEVICE: EDGE, EDGE: CLOUD, OTHER: CLOUD}
 DECISIONS = [decision(cuts, exit) for cuts in ((0, 0), (0, 2), (0, 3), (1, 2), (1, 3), (2, 2), (3, 3)) for exit in (1,)]
 
 
@@ -212,7 +212,7 @@ class Network:
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
         """The receiver, and the sender as the receiver sees it."""
         if send.target == "up":
-            return self.processes[ABOVE[sender.name]], "down", sender.peer
+            return self.processes[UPSTREAM[sender.name]], "down", sender.peer
         return next((one for one in self.processes.values() if one.peer == send.peer), None), "up", b""
 
     def _deliver(self, target: Process, source: Source, peer: bytes, frames: list[Frame]) -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.runtime.faults.network import ABOVE, DECISIONS, DEVICE, EDGE, MAKERS, OTHER, Network
+from tests.runtime.faults.network import DECISIONS, DEVICE, EDGE, MAKERS, OTHER, UPSTREAM, Network
 from tests.runtime.faults.seeds import seed_cases
 from tests.runtime.protocol_helpers import decision
 
@@ -28,7 +28,7 @@ def break_something(network: Network) -> None:
             network.processes[name].frozen = True
             clock.at(end_s, network.processes[name].thaw)
         case "cut":
-            pair = frozenset(rng.choice([*ABOVE.items(), (EDGE, OTHER)]))
+            pair = frozenset(rng.choice([*UPSTREAM.items(), (EDGE, OTHER)]))
             network.cut.add(pair)
             clock.at(end_s, network.cut.discard, pair)
         case "loss":

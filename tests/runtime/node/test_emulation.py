@@ -60,7 +60,7 @@ def test_an_episode_empties_only_the_link_of_its_own_device() -> None:
     links = edge_links()
     for peer in (b"device", b"device-1"):
         links.schedule_arrival_s(send("down", peer, 10_000), 1.0)
-    links.restart(RestartLinks(client=0, seed=5, zero_s=1.5, below=b"device"))
+    links.restart(RestartLinks(client=0, seed=5, zero_s=1.5, downstream=b"device"))
     assert [links.schedule_arrival_s(send("down", peer, 10_000), 1.1) for peer in (b"device", b"device-1")] == pytest.approx([2.11, 3.01])
 
 

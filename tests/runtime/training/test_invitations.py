@@ -35,7 +35,7 @@ def participant(keys: Path) -> Participant:
     up = Connection(period_s=1.0, timeout_s=1e9)
     up.note_message(0.0)
     down = Downstream()
-    down.register(b"below", 0.0)
+    down.register(b"downstream", 0.0)
     ports = Ports(NodeSpec(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
     return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
 
@@ -99,10 +99,10 @@ def test_an_edge_passes_on_each_new_signature(tmp_path: Path) -> None:
     edge = participant(tmp_path)
 
     def is_passed_on(invite: FitInvite) -> bool:
-        return any(isinstance(one, Send) and one.peer == b"below" for one in hand(edge, invite, source="down", peer=b"session"))
+        return any(isinstance(one, Send) and one.peer == b"downstream" for one in hand(edge, invite, source="down", peer=b"session"))
 
     first = invitation(age_s=60.0)
     assert is_passed_on(first)
-    hand(edge, Enrolment(job="j", client="shop", error="no such data"), source="down", peer=b"below")
+    hand(edge, Enrolment(job="j", client="shop", error="no such data"), source="down", peer=b"downstream")
     assert not is_passed_on(first)
     assert is_passed_on(invitation())

@@ -58,7 +58,7 @@ def make_job(architecture: str, num_clients: int = 1, **changes: object) -> FitJ
 @dataclass
 class _Node:
     name: str
-    above: str
+    upstream_name: str
     start: FitStart
     upstream: Connection | None = None
     part: Participant = field(init=False)
@@ -95,7 +95,7 @@ class Wires:
         places = assign_roles(job, upstreams, dict.fromkeys(upstreams, ""))
         for name, place in places.items():
             message = FitStart(request_id=1, job=sent, role=place.role, clients=place.clients, client=place.client)
-            self._nodes[name] = _Node(name=name, above=upstreams[name], start=message)
+            self._nodes[name] = _Node(name=name, upstream_name=upstreams[name], start=message)
         for name in places:
             self._boot(self._nodes[name])
 
@@ -104,7 +104,7 @@ class Wires:
         self._nodes[name].worker.close()
         self._queue = deque(entry for entry in self._queue if name not in entry[:2])
         for node in self._nodes.values():
-            if node.above == name:
+            if node.upstream_name == name:
                 node.upstream.forget_transfers()
         self._boot(self._nodes[name])
 
@@ -147,7 +147,7 @@ class Wires:
     # ------------------------------------------------------------ details
 
     def _boot(self, node: _Node) -> None:
-        node.upstream = Connection(period_s=1.0, timeout_s=1e9) if node.above else None
+        node.upstream = Connection(period_s=1.0, timeout_s=1e9) if node.upstream_name else None
         if node.upstream is not None:
             node.upstream.note_message(self.at_s)
         tier = TIERS.get(node.name, "device")
@@ -156,17 +156,17 @@ class Wires:
         own = {self.job.data.source: str(self._own[node.name])} if node.name in self._own else self._access.data
         node.worker = TrainingWorker(node.finished.set, lambda: 0.0, msgspec.structs.replace(self._access, data=own))
         self.hand(node.name, SESSION, node.start)
-        if not node.above:
+        if not node.upstream_name:
             self._receive(node.name, SESSION, list(map(bytes, to_frames(Weights(request_id=1, job=self.job.name), self._start))))
 
     def _deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         message = unseal(frames)[0]
-        if (upstream := self._nodes[source].upstream) and self._nodes[source].above == target:
+        if (upstream := self._nodes[source].upstream) and self._nodes[source].upstream_name == target:
             upstream.forget(getattr(message, "request_id", -1))  # as its Ack or a lost connection would
         message = unwrap(message)
         for _ in range(self.fate(source, target, message)):
             self.delivered.append((source, target, message))
-            self._receive(target, b"" if self._nodes[source].above != target else source.encode(), frames)
+            self._receive(target, b"" if self._nodes[source].upstream_name != target else source.encode(), frames)
 
     def _receive(self, name: str, peer: bytes, frames: list[bytes]) -> None:
         message, payload = unseal(list(frames))
@@ -185,7 +185,7 @@ class Wires:
     def _send(self, node: _Node, send: Send) -> None:
         frames = [bytes(frame) for frame in send.frames]
         if send.target == "up":
-            self._queue.append((node.name, node.above, frames))
+            self._queue.append((node.name, node.upstream_name, frames))
         elif send.peer != SESSION:
             self._queue.append((node.name, send.peer.decode(), frames))
         else:

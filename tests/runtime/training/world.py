@@ -110,11 +110,11 @@ def unwrap(message: Message) -> Any:
 class Node(Ports):
     """A participant with a scripted trainer and slow links without losses."""
 
-    def __init__(self, world: World, name: str, above: str) -> None:
+    def __init__(self, world: World, name: str, upstream: str) -> None:
         connection = Connection(period_s=1.0, timeout_s=1e9)
         connection.note_message(0.0)
         super().__init__(NodeSpec(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
-        self.world, self.above, self.connection = world, above, connection
+        self.world, self.upstream, self.connection = world, upstream, connection
         self.part = Participant(self, slowdown=1.0)
         self.alive = True
         self.cancelled: set[int] = set()
@@ -130,7 +130,7 @@ class Node(Ports):
     # ports
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
-        return super().up(message, payload, at_s) if self.above and self.world.nodes[self.above].alive else None
+        return super().up(message, payload, at_s) if self.upstream and self.world.nodes[self.upstream].alive else None
 
     def take_joules(self, compute_s: float) -> float:
         return compute_s
@@ -240,12 +240,12 @@ class Node(Ports):
 
 
 class World:
-    """Nodes by name, each with the name of the node above."""
+    """Nodes by name, each with the name of the upstream node."""
 
     def __init__(self, given: FitJob, upstreams: dict[str, str]) -> None:
         self.job, self.upstreams = given, upstreams
         self.now_s = 0.0
-        self.nodes = {name: Node(self, name, above) for name, above in upstreams.items()}
+        self.nodes = {name: Node(self, name, upstream) for name, upstream in upstreams.items()}
         self.inbox: list[tuple[str, Message]] = []
         self.trajectory: list[tuple[str, np.ndarray]] = []
         """(node, weights) of every aggregation."""
@@ -348,7 +348,7 @@ class World:
         for instruction in instructions:
             match instruction:
                 case Send(target="up"):
-                    self.deliver(node.name, node.above, "down", instruction.frames)
+                    self.deliver(node.name, node.upstream, "down", instruction.frames)
                 case Send(peer=peer):
                     self.deliver(node.name, peer.decode(), "up", instruction.frames)
                 case CancelTask(number=number):

@@ -181,7 +181,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
             name="pi",
             tier="device",
             allowed=(Holder(name="box", key="0a" * 32, roles=("edge",)),),
-            above=(ServerPlace(key="0a" * 32, place=Place(port=7000)),),
+            upstreams=(ServerPlace(key="0a" * 32, place=Place(port=7000)),),
         ),
         [],
     ),

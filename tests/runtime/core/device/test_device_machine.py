@@ -393,7 +393,7 @@ def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> No
     assert outcome.latency_s == pytest.approx(at[5] - at[0])
 
 
-@pytest.mark.parametrize("ends_at", ["asking", "waiting", "computing", "above"])
+@pytest.mark.parametrize("ends_at", ["asking", "waiting", "computing", "upstream"])
 def test_failed_requests_tile_too(ends_at: str) -> None:
     """The parts of a failed request sum to its latency."""
     device = make_device(asks=True, max_in_flight=9)
@@ -402,7 +402,7 @@ def test_failed_requests_tile_too(ends_at: str) -> None:
         device.handle(submit(9, 1.0, decision((3, 3)), deadline_s=9.0))
     device.handle(submit(1, 1.0, deadline_s=0.3))
     if ends_at != "asking":
-        device.handle(decided(1, decision((0, 3)) if ends_at == "above" else decision((3, 3)), 1.1))
+        device.handle(decided(1, decision((0, 3)) if ends_at == "upstream" else decision((3, 3)), 1.1))
     outcome = outcome_of(device.handle(tick(1.31)))
     assert outcome.status == "deadline"
     assert outcome.breakdown.total_s() == pytest.approx(0.31)

@@ -105,7 +105,7 @@ def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_slowdown() -> N
 
 
 @pytest.mark.parametrize("status", ["overload", "deadline", "peer_lost", "internal", None])
-def test_nothing_from_above_ends_the_devices_computation(status: Status | None) -> None:
+def test_nothing_from_upstream_ends_the_devices_computation(status: Status | None) -> None:
     device, run = overdue()
     closed = ConnectionChanged(source="up", change="closed", at_s=1.38)
     out = device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.38, source="up") if status else closed)
@@ -114,7 +114,7 @@ def test_nothing_from_above_ends_the_devices_computation(status: Status | None) 
     assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
 
 
-def test_a_broken_answer_from_above_does_not_end_the_devices_computation() -> None:
+def test_a_broken_answer_from_upstream_does_not_end_the_devices_computation() -> None:
     device, run = overdue()
     broken = received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS * math.nan], at_s=1.38, source="up")
     assert not sent(device.handle(broken), "down")
@@ -303,7 +303,7 @@ def test_inputs_that_fail_everywhere_open_no_circuit_breaker() -> None:
         fail_locally(device, request_id)
         failure = Failure(request_id=request_id, status="internal", message="failed here too")
         assert outcome_in(device.handle(received(failure, at_s=1.0, source="up"))).status == "internal"
-    assert not device.node.peers.above.breakers.list_avoided(1.0)
+    assert not device.node.peers.upstream.breakers.list_avoided(1.0)
 
 
 def test_a_request_that_the_cloud_rejects_goes_to_the_edge() -> None:

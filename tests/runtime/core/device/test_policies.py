@@ -29,7 +29,7 @@ from tests.runtime.protocol_helpers import (
     computed,
     decision,
     device_of,
-    hear_from_above,
+    hear_from_upstream,
     make_device,
     make_spec,
     received,
@@ -131,7 +131,7 @@ def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
     power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
     up = Connection(period_s=0.1, timeout_s=1.0)
     device = device_of(make_spec("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
-    hear_from_above(device, 0.9)
+    hear_from_upstream(device, 0.9)
     device.handle(event := submit(1, 1.0))
     device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
     assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])

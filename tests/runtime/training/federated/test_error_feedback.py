@@ -35,9 +35,9 @@ def test_the_error_of_an_update_that_stayed_is_not_remembered() -> None:
     assert [read(exchange, one).tolist() for one in (first, second, third, fourth)] == [[4, 0, 0], [0, 6, 0], [0, 3, 0], [0, 0, 1]]
 
 
-@pytest.mark.parametrize(("name", "above"), [("device-0", "edge-0"), ("edge-0", "cloud")])
-def test_a_node_says_which_update_left(name: str, above: str) -> None:
-    """The node above is unreachable when the second update is ready."""
+@pytest.mark.parametrize(("name", "upstream"), [("device-0", "edge-0"), ("edge-0", "cloud")])
+def test_a_node_says_which_update_left(name: str, upstream: str) -> None:
+    """The upstream node is unreachable when the second update is ready."""
     world = flat_world(job(architecture="hierarchical", compressor="topk1+ef", rounds=4, round_deadline_s=1.0))
     node, seen = world.nodes[name], []
     compute = node.compute
@@ -45,8 +45,8 @@ def test_a_node_says_which_update_left(name: str, above: str) -> None:
     def watch(task: object) -> object:
         if isinstance(task, LocalSteps | Encode):
             seen.append((getattr(task, "order", task).round, task.sent_round))
-            world.nodes[above].alive = len(seen) != 2
-            world.at(world.now_s, lambda: setattr(world.nodes[above], "alive", True))
+            world.nodes[upstream].alive = len(seen) != 2
+            world.at(world.now_s, lambda: setattr(world.nodes[upstream], "alive", True))
         return compute(task)
 
     node.compute = watch

@@ -85,8 +85,8 @@ def test_one_client_and_one_step_are_plain_descent() -> None:
 def test_hierarchical_rounds_are_hierfavg_by_hand() -> None:
     """Two edges with two devices each, and two edge rounds per cloud round."""
     given = job(architecture="hierarchical", edge_rounds=2, rounds=2, data=msgspec.structs.replace(job().data, num_clients=4))
-    below = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
-    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **below})
+    downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
+    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     world.start()
     report = world.run()
     assert report.phase == "done"
@@ -110,8 +110,8 @@ def test_a_silent_device_does_not_cost_its_edge_the_round() -> None:
     given = job(
         architecture="hierarchical", edge_rounds=2, rounds=3, round_deadline_s=6.0, data=msgspec.structs.replace(job().data, num_clients=4)
     )
-    below = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
-    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **below})
+    downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
+    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     world.lose = lambda source, target, message: isinstance(message, Contribution) and source == "device-0"
     world.start()
     report = world.run()

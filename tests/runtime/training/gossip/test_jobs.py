@@ -95,8 +95,8 @@ def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
 
 def test_peers_behind_two_edges_reach_each_other() -> None:
     """The cloud forwards messages between edges."""
-    below = {"device-0": "edge-0", "device-1": "edge-1"}
-    world = World(gossip_job(2, rounds=6, peers="ring"), {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **below})
+    downstream = {"device-0": "edge-0", "device-1": "edge-1"}
+    world = World(gossip_job(2, rounds=6, peers="ring"), {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     crossed: list[str] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -113,9 +113,9 @@ def test_peers_behind_two_edges_reach_each_other() -> None:
 @pytest.mark.parametrize("root", ["cloud", "edge"])
 def test_all_that_carries_weights_is_counted_on_each_link(root: str) -> None:
     """Initial weights and gossip count on each link that they cross. With the edge as the server, nothing crosses the WAN."""
-    below = {"device-0": "edge-0", "device-1": "edge-1" if root == "cloud" else "edge-0"}
+    downstream = {"device-0": "edge-0", "device-1": "edge-1" if root == "cloud" else "edge-0"}
     edges = {"edge-0": "cloud", "edge-1": "cloud"} if root == "cloud" else {"edge-0": "cloud"}
-    world = World(gossip_job(2, rounds=6, peers="ring", root=root), {"cloud": "", **edges, **below})
+    world = World(gossip_job(2, rounds=6, peers="ring", root=root), {"cloud": "", **edges, **downstream})
     crossed = {"up wan": 0, "down wan": 0, "up uplink": 0, "down uplink": 0}
 
     def count(source: str, target: str, frames: list[bytes | memoryview]) -> float:

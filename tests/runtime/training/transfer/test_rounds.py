@@ -83,8 +83,8 @@ def test_clients_that_kept_the_base_are_not_sent_it_after_the_root_was_restarted
 def test_an_edge_is_sent_the_base_once_for_all_its_devices() -> None:
     """One copy per edge crosses the WAN, one copy per device crosses the uplinks."""
     given = transfer_job(architecture="hierarchical", edge_rounds=2, data=msgspec.structs.replace(job().data, num_clients=4))
-    below = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
-    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **below})
+    downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
+    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     world.start()
     report = world.run()
     assert report.phase == "done"
