@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from drlctl.envs.pairing import Pair, pair
+from drlctl.envs.pairing import ProfiledScenario, pair
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, load_profile
@@ -14,7 +14,7 @@ AnyScenario = Scenario | str | Path
 AnyProfile = Profile | str | Path | None
 
 
-def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
+def resolve(scenario: AnyScenario, profile: AnyProfile) -> ProfiledScenario:
     """Load a scenario and a profile, and fit them together (envs/pairing.py).  Raises InvalidConfig and InvalidProfile."""
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)

@@ -27,14 +27,14 @@ from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
 
 
-class Pair(NamedTuple):
+class ProfiledScenario(NamedTuple):
     """A scenario and a profile that fit."""
 
     scenario: Scenario
     profile: Profile
 
 
-def pair(scenario: Scenario, profile: Profile) -> Pair:
+def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
     """Fit a scenario and a profile together: the scenario gets the profile's model, and both get the same machine speeds.
 
     Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training job, and InvalidConfig if the scenario
@@ -54,7 +54,7 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
         chosen, profile = _match_machines(chosen, profile)
     _check_measured(chosen, profile)
     _check_deadline(chosen, profile)
-    return Pair(chosen, profile)
+    return ProfiledScenario(chosen, profile)
 
 
 def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
@@ -100,7 +100,7 @@ def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
 # ---------------------------------------------------------------- machines
 
 
-def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
+def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
     """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the profile's."""
     topology = scenario.topology
     if not profile.machines:
@@ -139,7 +139,7 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
     common = replace(topology, **tiers)
     if factors:
         profile = replace(profile.scale_times(factors), machines=machines)
-    return Pair(replace(scenario, topology=common), profile)
+    return ProfiledScenario(replace(scenario, topology=common), profile)
 
 
 def _uses_cloud(profile: Profile) -> bool:

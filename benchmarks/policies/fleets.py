@@ -30,7 +30,7 @@ from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.results.columns import Results
@@ -96,9 +96,9 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fi
     return policies
 
 
-def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
+def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[str, str]:
     """The cells of one row."""
-    scenario, profile = world
+    scenario, profile = profiled
     judged = adapt_for_evaluation(on_traces(scenario, given.traces[1]))
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
     began_at_s = time.process_time()
@@ -139,7 +139,7 @@ def main() -> None:
     given = parser.parse_args()
     base, profile = resolve(given.scenario, given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])))
     for number, row in enumerate(itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)):
-        cells = compare(Pair(fleet(base, *row), profile), given)
+        cells = compare(ProfiledScenario(fleet(base, *row), profile), given)
         if not number:
             print(f"| devices | edges | load | {' | '.join(cells)} |\n" + "|---" * (3 + len(cells)) + "|")
         print(f"| {' | '.join((*(f'{value:g}' for value in row), *cells.values()))} |", flush=True)

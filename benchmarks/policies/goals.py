@@ -27,10 +27,10 @@ from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.envs.workload import compute_mean_rate_per_s
-from drlctl.experiments.pretraining.worlds import read_uplinks
+from drlctl.experiments.pretraining.scenarios import read_uplinks
 from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import load_tables
@@ -50,13 +50,15 @@ OF_TABLE = (
 )  # fmt: skip
 
 
-def load_worlds(table: Path | None) -> dict[str, Pair]:
+def load_scenarios(table: Path | None) -> dict[str, ProfiledScenario]:
     """The two shipped models, and that of a table, with the heartbeats of a site."""
-    worlds = {name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")}
+    profiled_scenarios = {
+        name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")
+    }
     if table is not None:
         profile = build_table_profile(load_tables(table, ""))
-        worlds[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile)
-    return {name: Pair(*world) for name, world in worlds.items()}
+        profiled_scenarios[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile)
+    return {name: ProfiledScenario(*profiled) for name, profiled in profiled_scenarios.items()}
 
 
 def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: Path) -> TraceRate:
@@ -73,9 +75,11 @@ def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: 
     return TraceRate(path=str(path), from_start=True)
 
 
-def on_uplink(world: Pair, rate: TraceRate) -> Pair:
-    topology = world.scenario.topology
-    return Pair(replace(world.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), world.profile)
+def on_uplink(profiled: ProfiledScenario, rate: TraceRate) -> ProfiledScenario:
+    topology = profiled.scenario.topology
+    return ProfiledScenario(
+        replace(profiled.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), profiled.profile
+    )
 
 
 def hide_prices(policy: BatchPolicy) -> BatchPolicy:
@@ -94,8 +98,8 @@ def find_meeting(run: GoalRun) -> np.ndarray:
     return np.array([time.value >= time.limit and budget.value <= budget.limit for time, budget in run.devices])
 
 
-def compare(name: str, world: Pair, budget: str) -> None:
-    short, profile = world
+def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
+    short, profile = profiled
     period_s = NUM_REQUESTS / compute_mean_rate_per_s(short.workload)
 
     def run(goals: Goals, policy: BatchPolicy) -> GoalRun:
@@ -106,7 +110,7 @@ def compare(name: str, world: Pair, budget: str) -> None:
     limit = NUM_REQUESTS * BUDGETS[name][budget]
     goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
-    anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
+    anywhere = on_uplink(profiled, replace(short.topology.uplink.rate, from_start=False)).scenario
     action_set = build_action_set_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
     runs = {"pretrained": run(goals, make_pretrained_policy(action_set)), "tuned rule": run(goals, QueuePrice(action_set))}
     runs["pretrained policy without prices"] = run(goals, hide_prices(make_pretrained_policy(action_set)))
@@ -130,16 +134,16 @@ def main() -> None:
     parser.add_argument("traces", type=Path)
     parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
     given = parser.parse_args()
-    worlds = load_worlds(given.table)
-    if unknown := worlds.keys() - BUDGETS.keys():
+    profiled_scenarios = load_scenarios(given.table)
+    if unknown := profiled_scenarios.keys() - BUDGETS.keys():
         parser.error(f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py")
 
-    print("| world | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
+    print("| scenario | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
     with tempfile.TemporaryDirectory() as folder:
-        for name, (scenario, profile) in worlds.items():
+        for name, (scenario, profile) in profiled_scenarios.items():
             rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))
             for budget in BUDGETS[name]:
-                compare(name, on_uplink(Pair(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
+                compare(name, on_uplink(ProfiledScenario(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
 
 
 if __name__ == "__main__":

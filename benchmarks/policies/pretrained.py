@@ -28,7 +28,7 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.pretraining.__main__ import select_judged
-from drlctl.experiments.pretraining.worlds import BASE_MODELS, draw_worlds, write_uplinks
+from drlctl.experiments.pretraining.scenarios import BASE_MODELS, draw_scenarios, write_uplinks
 from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.spread import Part, spread
 
@@ -77,9 +77,9 @@ def main() -> None:
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
-    drawn = select_judged(draw_worlds(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured))
+    drawn = select_judged(draw_scenarios(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured))
     parts = [
-        Part(f"scenario {number}", (each.world, given.fine_tune)) for number, each in enumerate(itertools.islice(drawn, given.scenarios))
+        Part(f"scenario {number}", (each.drawn, given.fine_tune)) for number, each in enumerate(itertools.islice(drawn, given.scenarios))
     ]
     results = []
     for part, percents in spread(compare, parts, ray=given.ray):

@@ -26,12 +26,12 @@ from drlctl.commands.options import (
     WideOption,
 )
 from drlctl.commands.report import show_run
-from drlctl.commands.site_world import measure_site
+from drlctl.commands.site_scenario import measure_site
 from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
-    from drlctl.envs.pairing import Pair
+    from drlctl.envs.pairing import ProfiledScenario
     from drlctl.envs.scenario import Scenario
     from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.policies.summary import Summary
@@ -149,12 +149,12 @@ def command(
         from drlctl.workflows.comparison.on_site import choose_seeds, count_requests, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
-        world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests or count_requests(found))
+        profiled = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests or count_requests(found))
         with ProgressLine() as progress:
             progress("tuning the heuristics", 0.0)
-            plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)
+            plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=profiled)), first_bundle, names, reference)
             run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
-            folder, summary = run(plan, episodes or world.scale_episodes(NUM_SITE_EPISODES), out, name, ray, progress)
+            folder, summary = run(plan, episodes or profiled.scale_episodes(NUM_SITE_EPISODES), out, name, ray, progress)
         show_run(folder, wide=wide, as_json=as_json)
         _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
@@ -179,7 +179,7 @@ def command(
 
 
 def _run_sweep(
-    scenarios: list[Scenario], sweep: str, make_pair: Callable[[Scenario], Pair], episodes: int | None, **options: Any
+    scenarios: list[Scenario], sweep: str, make_pair: Callable[[Scenario], ProfiledScenario], episodes: int | None, **options: Any
 ) -> RunFolder:
     from drlctl.workflows.comparison.sweep import evaluate_sweep, parse_sweep
 
@@ -192,7 +192,7 @@ def _run_sweep(
 
 
 def _compare_simulated(
-    pairs: list[Pair], episodes: int | None, out: Path, name: str | None, options: dict[str, Any], *, wide: bool, as_json: bool
+    pairs: list[ProfiledScenario], episodes: int | None, out: Path, name: str | None, options: dict[str, Any], *, wide: bool, as_json: bool
 ) -> None:
     """Run and show a comparison for each scenario.  `options`: further arguments of `evaluate_simulated`."""
     from drlctl.workflows.comparison.simulation import evaluate_simulated

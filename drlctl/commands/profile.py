@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import JsonOption, ModelOption, ScenarioOrSiteArgument, SetOption, WideOption
-from drlctl.commands.site_world import measure_site
+from drlctl.commands.site_scenario import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
@@ -118,12 +118,12 @@ def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privac
 
 def _profile_site(site: str, model: str, settings: list[str] | None, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a site, and write its scenario."""
-    from drlctl.workflows.profiles.recorded_world import keep_world
+    from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 
     found = measure_site(site, model, settings)
     profile = found.pair.profile
     folder = out or Path("profiles") / f"{profile.model}.site"
-    keep_world(found.pair, folder)
+    keep_scenario(found.pair, folder)
     note(f"profile and scenario: {folder}")
     if as_json:
         print_json({"profile": profile, "folder": str(folder)})

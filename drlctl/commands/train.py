@@ -24,7 +24,7 @@ from drlctl.commands.options import (
     as_options,
 )
 from drlctl.commands.rollout_text import follow_order
-from drlctl.commands.site_world import measure_site
+from drlctl.commands.site_scenario import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def command(
     from drlctl.envs.simulation.supported import describe_training_gaps
     from drlctl.policy.pretrained import pack_pretrained_bundle
     from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.profiles.recorded_world import keep_world
+    from drlctl.workflows.profiles.recorded_scenario import keep_scenario
     from drlctl.workflows.site_tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
     from drlctl.workflows.training.site_offer import may_offer
@@ -110,7 +110,7 @@ def command(
         simulation = f"evaluate --simulated --policy queue-price-tuned{f' --profile {profile}' if profile else ''}"
         next_command = f"{simulation if chosen_profile.table else 'up'} {scenario or 'congested'}{as_options(settings)}"
     else:
-        chosen, chosen_profile = keep_world(measured_site.pair, folder)
+        chosen, chosen_profile = keep_scenario(measured_site.pair, folder)
         # On a site, the candidates are those of the pretrained agent that the site's limits allow.
         decisions = tuple(measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"

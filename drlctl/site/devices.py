@@ -22,7 +22,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import BackgroundConfig, draw_requests
 from drlctl.experiments.running.rollout import EvaluatedPolicy, PlayedEpisode
@@ -94,7 +94,15 @@ class SiteDevice:
     """
 
     def __init__(
-        self, site: Path, name: str, pair: Pair, model_dir: Path, candidates: Sequence[Decision], *, index: int = 0, waits: bool = False
+        self,
+        site: Path,
+        name: str,
+        pair: ProfiledScenario,
+        model_dir: Path,
+        candidates: Sequence[Decision],
+        *,
+        index: int = 0,
+        waits: bool = False,
     ) -> None:
         self.other_devices: Sequence[SiteDevice] = ()
         """Devices that play the same episodes.  Closing this one closes them."""

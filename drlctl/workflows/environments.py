@@ -18,7 +18,7 @@ from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import AnyProfile, AnyScenario, load_shipped_profile, resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.only_tau import OnlyTau, OnlyTauVector
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.tasks import TASKS, get_task
@@ -32,7 +32,7 @@ from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
 from drlctl.workflows.modelling.building import resolve_model
 from drlctl.workflows.profiles.profiling import ensure_pair
-from drlctl.workflows.training.measured_site import fit_site_world
+from drlctl.workflows.training.measured_site import fit_site_scenario
 
 if TYPE_CHECKING:
     from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -203,21 +203,21 @@ def make_live_devices(
 
 
 def _attach_to_site(site: str | Path | Literal[True], device: str, *, model: str = "", waits: bool = True, **options: Any) -> OffloadEnv:
-    measured = fit_site_world(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
+    measured = fit_site_scenario(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
     names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
     index = names.index(device) if device else 0
     # The environment sends the model's examples, and not an application's inputs.  `live_profile` is the site's profile for those.
-    world = Pair(measured.pair.scenario, measured.live_profile)
+    profiled = ProfiledScenario(measured.pair.scenario, measured.live_profile)
     decisions = measured.keep_allowed(measured.policy.bundle)  # those within the site's limits on privacy and lossy choices
-    speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, world.profile.model_version)
-    cost_model = fit_to_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
-    system = SiteDevice(measured.folder, names[index], world, measured.model_dir, decisions, index=index, waits=waits)
+    speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, profiled.profile.model_version)
+    cost_model = fit_to_speeds(build_cost_model(profiled.profile, profiled.scenario, decisions), speeds)
+    system = SiteDevice(measured.folder, names[index], profiled, measured.model_dir, decisions, index=index, waits=waits)
     return OffloadEnv(system, cost_model, **options)
 
 
-def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
+def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> ProfiledScenario:
     """The scenario and profile for the arguments of `make_sim`.
 
     A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host.

@@ -3,7 +3,7 @@
 A site mostly serves without a job.  So its network for requests learns without one, and the network for tau is added afterwards.
 A policy's bundle decides tau if its cost model has a `job`.
 `drlctl train --site` calls `train_tau`, and `drlctl evaluate --site` calls `compare_taus`.  Both simulate the site beside the model's
-last training job (jobs/job_world.py).
+last training job (jobs/job_scenario.py).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS
 from drlctl.console.output import note
 from drlctl.envs.job_config import JobConfig
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.simulation.supported import choose_training_steps
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
@@ -26,15 +26,15 @@ from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.comparison.on_site import SiteComparison
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import evaluate_simulated
-from drlctl.workflows.jobs.job_world import build_job_world, can_adapt_tau
-from drlctl.workflows.profiles.recorded_world import keep_world
+from drlctl.workflows.jobs.job_scenario import build_job_scenario, can_adapt_tau
+from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 from drlctl.workflows.training.measured_site import MeasuredSite
 
 if TYPE_CHECKING:
     from drlctl.workflows.training.policy_training import Trained, Training
 
 TAU_NAME = "tau"
-"""Name of the run's subfolder with the job's world and the results for tau."""
+"""Name of the run's subfolder with the job's scenario and the results for tau."""
 MOST_EPISODES = 1024
 """The steps that are passed to `train` are at most those of so many episodes.  This limit matters if the episodes are short."""
 
@@ -47,8 +47,10 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
     from drlctl.agents.training.train import train  # imports torch
 
     tau_bundle = site.policy.bundle
-    if (world := _find_world(site, Pair(training.scenario, training.profile), site.job, progress, may_measure=True)) is not None:
-        scenario, profile = keep_world(world, out / TAU_NAME)
+    if (
+        profiled := _find_scenario(site, ProfiledScenario(training.scenario, training.profile), site.job, progress, may_measure=True)
+    ) is not None:
+        scenario, profile = keep_scenario(profiled, out / TAU_NAME)
         tau_bundle = train(
             scenario,
             profile,
@@ -72,13 +74,15 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
     bundle = load_bundle(plan.bundle)
     job = bundle.manifest.cost_model.job
     site = plan.site
-    if job is None or (world := _find_world(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
+    if job is None or (profiled := _find_scenario(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
         return None
-    # Evaluate a copy of the bundle that has the weights of the cost of the job's world.
-    save_bundle(bundle.replace_cost_model(replace(bundle.manifest.cost_model, objective=world.scenario.objective)), site.scratch / TAU_NAME)
-    rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(world.scenario.fit)]
+    # Evaluate a copy of the bundle that has the weights of the cost of the job's scenario.
+    save_bundle(
+        bundle.replace_cost_model(replace(bundle.manifest.cost_model, objective=profiled.scenario.objective)), site.scratch / TAU_NAME
+    )
+    rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(profiled.scenario.fit)]
     folder, _ = evaluate_simulated(
-        *world,
+        *profiled,
         bundles=[site.scratch / TAU_NAME],
         names=[*rivals, LEARNED],
         reference=rivals[0],
@@ -88,14 +92,16 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
         ray=ray,
         progress=progress,
     )
-    keep_world(world, folder.path)
+    keep_scenario(profiled, folder.path)
     return folder
 
 
-def _find_world(site: MeasuredSite, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
-    """The site's world with the model's last job beside the requests; None if there is no job that can be simulated."""
+def _find_scenario(
+    site: MeasuredSite, profiled: ProfiledScenario, config: JobConfig, progress: Progress, *, may_measure: bool
+) -> ProfiledScenario | None:
+    """The site's scenario with the model's last job beside the requests; None if there is no job that can be simulated."""
     try:
-        return build_job_world(site.folder, world, config, progress, may_measure=may_measure)
+        return build_job_scenario(site.folder, profiled, config, progress, may_measure=may_measure)
     except InvalidInput as exc:
         note(f"tau is left out: {exc}")
         return None

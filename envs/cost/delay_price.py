@@ -7,7 +7,7 @@ The device is the last resort of every request.  So its price grows with the ful
 The prices of device and edge have upper limits, so that an overloaded machine still computes requests that would otherwise be missed.
 
 In shapes, D is the number of decisions and N that of requests.
-The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
+The constants were fitted to the cost of the queue price in 110 simulated scenarios, 25 of them on measured uplinks.
 
 `Predictor.compute_queue_cost` adds this price to the predicted cost, for the heuristic "queue price".
 """

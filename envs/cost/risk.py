@@ -2,7 +2,7 @@
 
 A request is late or refused if its latency, with the reserve of admission control, exceeds the deadline.  The error of the predicted
 latency has a logistic distribution.  Its scale grows with the latency, the time on the uplink, and the load of the edge's other users.
-The constants were fitted to the misses and costs of the queue price in 131 simulated worlds.
+The constants were fitted to the misses and costs of the queue price in 131 simulated scenarios.
 The expected number of misses can be off by a factor of 2.
 """
 

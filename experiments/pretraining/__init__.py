@@ -1,1 +1,1 @@
-"""The training of the pretrained policy, in random worlds."""
+"""The training of the pretrained policy, in random scenarios."""

@@ -1,4 +1,4 @@
-"""Episodes of the network in one world, as samples for PPO. There are three ways to explore.
+"""Episodes of the network in one scenario, as samples for PPO. There are three ways to explore.
 
 With *sampled actions*, groups of environments play the same episode, and each draws its actions from the policy.
 An action's advantage is relative to its group, so that bursts and outages add little noise.
@@ -10,7 +10,7 @@ Its advantage is the true cost of all devices, relative to that in the other env
 Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
 
 Neither leaves a deep local optimum, such as computing everything on an overloaded device under a privacy limit. So the queue price
-*competes* with the network, which imitates it only in the worlds where the rule wins.
+*competes* with the network, which imitates it only in the scenarios where the rule wins.
 
 In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
 """
@@ -32,12 +32,12 @@ from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.envs.workload import compute_mean_rate_per_s
-from drlctl.experiments.pretraining.worlds import World
+from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
 LARGE_FLEET, MANY_ARRIVALS = 4, 25
-"""Prices are varied in fleets of at least this size, and in half of the other worlds with so many arrivals within a deadline."""
+"""Prices are varied in fleets of at least this size, and in half of the other scenarios with so many arrivals within a deadline."""
 SLOW_SHARE = 0.3
-"""The share of the event-driven worlds that are played. Each takes as long as ten others."""
+"""The share of the event-driven scenarios that are played. Each takes as long as ten others."""
 NUM_BEST = 5
 """Only the candidates with the highest scores are explored and stored, which makes an update several times faster."""
 NUM_SAMPLING, GROUP_SIZE = 48, 8
@@ -47,17 +47,17 @@ PRICE_SPREAD = 0.6
 NUM_VARIED, NUM_VARIED_SLOW = 32, 6
 """Environments with varied prices for each episode, in the compiled and in the event-driven simulator."""
 MAX_SHIFTED = 3000
-"""The samples of one episode share their noise, so more of them would outweigh the other worlds."""
+"""The samples of one episode share their noise, so more of them would outweigh the other scenarios."""
 NUM_RACES, FULL_LEAD = 6, 0.1
 """The episodes that rule and network both play, and the rule's relative lead at which it is imitated with the full weight."""
 CERTAIN = -0.003
 """A decision whose best candidate has a higher log probability teaches nothing."""
 NUM_CRITIC_INPUTS = 3
-"""Besides the state, the critic gets the time left, and the scales of the world's costs."""
+"""Besides the state, the critic gets the time left, and the scales of the scenario's costs."""
 
 
 class Experience(NamedTuple):
-    """The samples of one world."""
+    """The samples of one scenario."""
 
     decisions: ObsTensors
     """Observations with K candidates, their `log_probabilities`, and the `weights` by which each should become more likely."""
@@ -68,26 +68,26 @@ class Experience(NamedTuple):
     """How much less the queue price costs than the network, relative to the mean of both; 0 unless the two have competed."""
 
 
-def explore(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
-    """The experience of a world, in the ways that suit it."""
-    scenario = world.scenario
+def explore(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
+    """The experience of a scenario, in the ways that suit it."""
+    scenario = drawn.scenario
     if list_event_driven_features(scenario):
         if rng.random() < SLOW_SHARE:
-            yield vary_prices(world, network, rng)
+            yield vary_prices(drawn, network, rng)
         return
 
     is_fleet = scenario.topology.num_devices >= LARGE_FLEET
     arrivals = scenario.topology.num_devices * compute_mean_rate_per_s(scenario.workload) * scenario.workload.deadline_s
-    yield compete_with_rule(world, network, rng)
+    yield compete_with_rule(drawn, network, rng)
     if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
-        yield vary_prices(world, network, rng)
+        yield vary_prices(drawn, network, rng)
     else:
-        yield sample_actions(world, network, critic, rng)
+        yield sample_actions(drawn, network, critic, rng)
 
 
-def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Experience | None:
-    """The experience of a world with sampled actions; None if they make no difference there."""
-    sim = choose_simulator(world.scenario)(*world[:2], NUM_SAMPLING, decisions=world.decisions, expected_error=True, pool_size=1)
+def sample_actions(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Experience | None:
+    """The experience of a scenario with sampled actions; None if they make no difference there."""
+    sim = choose_simulator(drawn.scenario)(*drawn[:2], NUM_SAMPLING, decisions=drawn.decisions, expected_error=True, pool_size=1)
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(NUM_SAMPLING) // GROUP_SIZE)
     envs = np.arange(NUM_SAMPLING)
@@ -114,7 +114,7 @@ def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rn
 
     state, candidates, logits, choice, reward = map(np.stack, zip(*steps, strict=True))
     observed = _pack(state, candidates, logits)
-    price_of_miss = price_miss(world.scenario.objective, world.scenario.workload.deadline_s)
+    price_of_miss = price_miss(drawn.scenario.objective, drawn.scenario.workload.deadline_s)
     advantages, returns = _estimate_advantages(observed, reward, price_of_miss, critic)
 
     observed["weights"] = torch.from_numpy(advantages.reshape(-1, 1) * np.eye(NUM_BEST, dtype=np.float32)[choice.ravel()])
@@ -122,16 +122,16 @@ def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rn
     return Experience({name: values[is_open] for name, values in observed.items()}, returns, choice.size)
 
 
-def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
-    """The experience of a world with varied prices; None if they make no difference there."""
-    is_slow = bool(list_event_driven_features(world.scenario))
+def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+    """The experience of a scenario with varied prices; None if they make no difference there."""
+    is_slow = bool(list_event_driven_features(drawn.scenario))
     num_varied = NUM_VARIED_SLOW if is_slow else NUM_VARIED
-    num_episodes = 1 if is_slow else int(np.clip(500 // world.scenario.num_requests, 1, 3))
+    num_episodes = 1 if is_slow else int(np.clip(500 // drawn.scenario.num_requests, 1, 3))
     num_envs = num_varied * num_episodes
     noise = rng.normal(0, PRICE_SPREAD, (num_varied // 2, 1, len(CANDIDATE_FIELDS)))
     factors = np.tile(np.exp([*noise, *-noise]), (num_episodes, 1, 1)).astype(np.float32)
 
-    sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(*drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1)
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(num_envs) // num_varied)
     envs = np.arange(num_envs)
@@ -160,13 +160,13 @@ def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator)
     return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
 
 
-def compete_with_rule(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
-    """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this world."""
-    if list_event_driven_features(world.scenario):  # it would take too long
+def compete_with_rule(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+    """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this scenario."""
+    if list_event_driven_features(drawn.scenario):  # it would take too long
         return None
 
     num_envs = 2 * NUM_RACES
-    sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(*drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1)
     encoder = Encoder(sim.cost_model)
     rule = QueuePrice(sim.cost_model, dtype=np.float32)
     envs = np.arange(num_envs)
@@ -247,7 +247,7 @@ def _estimate_advantages(observed: ObsTensors, reward: Float32, price_of_miss: f
     """The generalised advantages [T, N] of rewards [T, N], and the critic's samples. It learns only the differences within a group."""
     mean_cost = max(-float(reward.mean()), 1e-6 * price_of_miss)
     reward = _centre(reward)
-    unit = float(reward.std()) + 0.15 * mean_cost  # so that no world dominates
+    unit = float(reward.std()) + 0.15 * mean_cost  # so that no scenario dominates
 
     known = np.empty((*reward.shape, NUM_CRITIC_INPUTS), np.float32)
     known[:, :, 0] = 1 - 0.95 ** np.arange(len(reward), 0, -1)[:, None]

@@ -14,7 +14,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.pretraining.networks import NUM_CANDIDATES
-from drlctl.experiments.pretraining.worlds import World
+from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
 NUM_EPISODES, NUM_SAMPLED_STEPS = 12, 40
 SHARPNESS = 16.0
@@ -22,9 +22,9 @@ SHARPNESS = 16.0
 BATCH_SIZE, LEARNING_RATE = 512, 5e-3
 
 
-def demonstrate(worlds: Iterable[World], rng: np.random.Generator) -> ObsTensors:
-    """Observations of a randomised queue price in these worlds, with its `probabilities` [N, K]."""
-    steps = [step for world in worlds for step in _play(world, rng)]
+def demonstrate(drawn_scenarios: Iterable[DrawnScenario], rng: np.random.Generator) -> ObsTensors:
+    """Observations of a randomised queue price in these scenarios, with its `probabilities` [N, K]."""
+    steps = [step for drawn in drawn_scenarios for step in _play(drawn, rng)]
     return {name: torch.tensor(np.concatenate([step[name] for step in steps]), dtype=torch.float32) for name in steps[0]}
 
 
@@ -35,12 +35,12 @@ def compute_prior(rule: QueuePrice, raw: RawState) -> np.ndarray:
     return -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss))
 
 
-def _play(world: World, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
-    num_episodes = 2 if list_event_driven_features(world.scenario) else NUM_EPISODES
-    sim = choose_simulator(world.scenario)(world.scenario, world.profile, num_episodes, decisions=world.decisions, pool_size=1)
+def _play(drawn: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
+    num_episodes = 2 if list_event_driven_features(drawn.scenario) else NUM_EPISODES
+    sim = choose_simulator(drawn.scenario)(drawn.scenario, drawn.profile, num_episodes, decisions=drawn.decisions, pool_size=1)
     rule = QueuePrice(sim.cost_model)
     encoder = Encoder(sim.cost_model)
-    padding = [(0, 0), (0, NUM_CANDIDATES - len(world.decisions))]
+    padding = [(0, 0), (0, NUM_CANDIDATES - len(drawn.decisions))]
     raw = sim.reset(rng.integers(2**31, size=num_episodes))
     for _ in range(sim.num_requests - 1):
         logits = compute_prior(rule, raw)

@@ -1,7 +1,7 @@
-"""PPO's clipped update of the scorer, on the experience of many worlds at once.
+"""PPO's clipped update of the scorer, on the experience of many scenarios at once.
 
-About one world in a hundred traps the network in a local optimum, and one clipped update does not free it. So each round also screens
-further worlds, and replays those in which the queue price has led most, until the network catches up.
+About one scenario in a hundred traps the network in a local optimum, and one clipped update does not free it. So each round also screens
+further scenarios, and replays those in which the queue price has led most, until the network catches up.
 
 Sources: Schulman et al., "Proximal policy optimization algorithms", arXiv 1707.06347.
 Jiang et al., "Prioritized level replay", ICML 2021.
@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, StateValue
 from drlctl.experiments.pretraining.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, compete_with_rule, explore
-from drlctl.experiments.pretraining.worlds import World
+from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
-WORLDS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
-"""Each round draws so many new worlds. It explores some of them, only screens the others, and replays a few earlier ones."""
+SCENARIOS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
+"""Each round draws so many new scenarios. It explores some of them, only screens the others, and replays a few earlier ones."""
 REPLAY_LEAD = 0.04
-"""A world is replayed while the queue price leads by more than this share of the cost."""
+"""A scenario is replayed while the queue price leads by more than this share of the cost."""
 NUM_KEPT = 64
 """Each round learns from so many of the latest experiences."""
 NUM_UPDATES, BATCH_SIZE = 60, 2048
@@ -36,16 +36,16 @@ CLIP_RANGE, MAX_RATIO = 0.3, 4.0
 """MAX_RATIO also limits the loss of a bad candidate that has become likely. Source: Ye et al., dual-clip PPO, AAAI 2020."""
 ENTROPY_COEFFICIENT = 0.01
 
-DrawWorlds = Callable[[int], Iterator[World]]
-"""Maps a first seed to worlds."""
+DrawScenarios = Callable[[int], Iterator[DrawnScenario]]
+"""Maps a first seed to scenarios."""
 
 
 class Improver:
-    """Improves a scorer in place. The pool plays the worlds."""
+    """Improves a scorer in place. The pool plays the scenarios."""
 
-    def __init__(self, scorer: CandidateScorer, draw_worlds: DrawWorlds, pool: Executor) -> None:
+    def __init__(self, scorer: CandidateScorer, draw_scenarios: DrawScenarios, pool: Executor) -> None:
         self._scorer = scorer
-        self._draw_worlds = draw_worlds
+        self._draw_scenarios = draw_scenarios
         self._pool = pool
         self.critic = StateValue(replace(scorer.shape, state_size=scorer.shape.state_size + NUM_CRITIC_INPUTS), hidden_size=96)
         self.critic.of_candidate = scorer.of_candidate
@@ -53,12 +53,12 @@ class Improver:
         self._critic_optimiser = torch.optim.Adam(self.critic.parameters(), CRITIC_LEARNING_RATE, fused=True)
         self._recent: deque[Experience] = deque(maxlen=NUM_KEPT)
         self._rule_leads: dict[int, float] = {}
-        """The seed of each world to replay -> the queue price's lead there."""
+        """The seed of each scenario to replay -> the queue price's lead there."""
         self._rng = np.random.default_rng(0)
         self.num_steps = 0
 
     def play_round(self, first_seed: int, progress: float) -> None:
-        """Collect experience in the next WORLDS_PER_ROUND worlds, and learn. `progress` rises from 0 to 1 in a training."""
+        """Collect experience in the next SCENARIOS_PER_ROUND scenarios, and learn. `progress` rises from 0 to 1 in a training."""
         self._collect(first_seed)
 
         for batch in _draw_batches([each.returns for each in self._recent if each.returns is not None], GROUP_SIZE):
@@ -71,10 +71,10 @@ class Improver:
             _descend(self._optimiser, self._compute_loss(batch, ENTROPY_COEFFICIENT * (1 - 0.7 * progress)))
 
     def _collect(self, first_seed: int) -> None:
-        seeds = [*range(first_seed, first_seed + WORLDS_PER_ROUND), *self._draw_replayed()]
+        seeds = [*range(first_seed, first_seed + SCENARIOS_PER_ROUND), *self._draw_replayed()]
         explored = range(first_seed, first_seed + NUM_EXPLORED)
         networks = pickle.dumps((ScoringNetwork(self._scorer.shape, self._scorer.arrays()), self.critic))
-        play = partial(_play_world, self._draw_worlds, networks, explored)
+        play = partial(_play_scenario, self._draw_scenarios, networks, explored)
 
         for seed, result in zip(seeds, self._pool.map(play, seeds), strict=True):
             experiences = pickle.loads(result)  # noqa: S301  # from our own child process
@@ -86,7 +86,7 @@ class Improver:
                 del self._rule_leads[seed]
 
     def _draw_replayed(self) -> list[int]:
-        """The seeds of some earlier worlds, each with a probability proportional to the queue price's lead."""
+        """The seeds of some earlier scenarios, each with a probability proportional to the queue price's lead."""
         if len(self._rule_leads) <= NUM_REPLAYED:
             return list(self._rule_leads)
         leads = np.array(list(self._rule_leads.values()))
@@ -103,12 +103,12 @@ class Improver:
         return loss
 
 
-def _play_world(draw_worlds: DrawWorlds, networks: bytes, explored: range, seed: int) -> bytes:
-    """A world's experiences. Tensors cross as bytes, because torch would otherwise keep a file open for each."""
+def _play_scenario(draw_scenarios: DrawScenarios, networks: bytes, explored: range, seed: int) -> bytes:
+    """A scenario's experiences. Tensors cross as bytes, because torch would otherwise keep a file open for each."""
     network, critic = pickle.loads(networks)  # noqa: S301  # from the parent process
-    world = next(draw_worlds(seed))
-    rng = np.random.default_rng([explored.start, seed])  # a replayed world gets new episodes
-    experiences = explore(world, network, critic, rng) if seed in explored else [compete_with_rule(world, network, rng)]
+    drawn = next(draw_scenarios(seed))
+    rng = np.random.default_rng([explored.start, seed])  # a replayed scenario gets new episodes
+    experiences = explore(drawn, network, critic, rng) if seed in explored else [compete_with_rule(drawn, network, rng)]
     return pickle.dumps(list(filter(None, experiences)))
 
 

@@ -9,7 +9,7 @@ episodes.csv            one line per policy, training seed and episode
 sweep.json, value-N/    of a sweep: its values, and the run of each
 traces.json             of a simulated run: the requests that the report plots
 live/                   the run of the demo's live check
-world/                  of a site: the simulated run in its recorded world
+scenario/                  of a site: the simulated run in its recorded scenario
 arrivals-*, link-*      of a site: the traces that scenario.toml names
 training/               the training of the learned policy, if it was trained in this run (agents/training/folder.py)
 jobs.json               the training jobs of `drlctl fit`, in order
@@ -86,7 +86,7 @@ class RunFolder:
         self.episodes = path / "episodes.csv"
         self.traces = path / "traces.json"
         self.live = path / "live"
-        self.world = path / "world"
+        self.profiled = path / "profiled"
         self.training = path / "training"
         self.rounds = path / "rounds.jsonl"
         self.nodes = path / "nodes"

@@ -20,13 +20,13 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import CANDIDATE, Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import FleetFactors, load_scenario
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.metrics import find_worst_device_cost
 
 
-def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
+def fleet(name: str, num_devices: int, num_requests: int) -> ProfiledScenario:
     return resolve(load_scenario(name, settings=[f"topology.num_devices={num_devices}", f"workload.num_requests={num_requests}"]), None)
 
 

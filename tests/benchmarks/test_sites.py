@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.serving.sites.generator import BATCHING_GPU, NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
 from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
-from benchmarks.serving.sites.physics import SiteWorld
+from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
 from benchmarks.serving.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
 
@@ -32,8 +32,8 @@ pytestmark = pytest.mark.slow
 )
 def test_the_rival_fills_the_bottleneck(name: str, expected_percent: float) -> None:
     site = NAMED_SITES[name]
-    world = play_rival(site, tune_rival(site, seed=0), seed=1)
-    assert world.compute_on_time_percent() == pytest.approx(expected_percent, abs=2)
+    physics = play_rival(site, tune_rival(site, seed=0), seed=1)
+    assert physics.compute_on_time_percent() == pytest.approx(expected_percent, abs=2)
 
 
 def test_the_latency_of_an_idle_site_by_hand() -> None:
@@ -64,9 +64,9 @@ def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None
 def test_a_light_device_is_served_beside_a_busy_one(is_hard: bool) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)
     site = SiteSpec((50, 3), 0.3, edge, num_cameras=0, has_hard_deadlines=is_hard, duration_s=12)
-    worlds = [play_drlctl(site, seed) for seed in (1, 2, 3)]  # one has only about 36 light requests
-    assert fmean(world.compute_on_time_percent(device=1) for world in worlds) >= 95
-    assert 20 < fmean(world.compute_on_time_percent(device=0) for world in worlds) < 35
+    runs = [play_drlctl(site, seed) for seed in (1, 2, 3)]  # one has only about 36 light requests
+    assert fmean(physics.compute_on_time_percent(device=1) for physics in runs) >= 95
+    assert 20 < fmean(physics.compute_on_time_percent(device=0) for physics in runs) < 35
 
 
 @pytest.mark.parametrize(
@@ -90,34 +90,36 @@ def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance)
         disturbance=disturbance,
         duration_s=10,
     )
-    world = play_drlctl(site, seed=1)
-    assert world.compute_on_time_percent() < 90
-    assert world.compute_on_time_percent(disturbance.end_s + RECOVERY_S) == 100
-    world.run_until(25)
-    assert max(world.latencies_s) < math.inf
+    physics = play_drlctl(site, seed=1)
+    assert physics.compute_on_time_percent() < 90
+    assert physics.compute_on_time_percent(disturbance.end_s + RECOVERY_S) == 100
+    physics.run_until(25)
+    assert max(physics.latencies_s) < math.inf
 
 
 def test_the_backlog_that_a_server_reports_after_a_stall_is_soon_tested_again() -> None:
     """The edge's first report has a backlog of 1.1 s, and the next heartbeat is a second away."""
     site = draw_site(130039)
     assert site.disturbance is not None
-    world = play_drlctl(site, seed=1)
+    physics = play_drlctl(site, seed=1)
     back_at_s = site.disturbance.end_s
-    latencies_s = [each for request, each in zip(world.requests, world.latencies_s, strict=True) if 0.3 < request.at_s - back_at_s < 0.8]
+    latencies_s = [
+        each for request, each in zip(physics.requests, physics.latencies_s, strict=True) if 0.3 < request.at_s - back_at_s < 0.8
+    ]
     assert fmean(each <= site.slo_s for each in latencies_s) >= 0.4
 
 
 def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
     """The server computes 100 of 130 requests a second. Clients see a response 10 ms later."""
     site = SiteSpec((16.25,) * 8, 0.15, SMALL_GPU, client_delay_s=0.01, num_cameras=0, duration_s=6)
-    world = play_drlctl(site._replace(has_hard_deadlines=True), seed=1)
-    assert world.compute_on_time_percent() >= 100 / 1.3 - 3
+    physics = play_drlctl(site._replace(has_hard_deadlines=True), seed=1)
+    assert physics.compute_on_time_percent() >= 100 / 1.3 - 3
 
 
 def test_late_responses_do_not_keep_a_downlink_full() -> None:
     """A response takes 72 ms, so the link carries 70 % of them, and the SLO has room for only two."""
-    world = play_drlctl(draw_site(95061)._replace(duration_s=8, disturbance=None), seed=2)
-    assert world.compute_on_time_percent() >= 55
+    physics = play_drlctl(draw_site(95061)._replace(duration_s=8, disturbance=None), seed=2)
+    assert physics.compute_on_time_percent() >= 55
 
 
 def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
@@ -143,13 +145,13 @@ def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
 def test_a_fleet_degrades_only_in_overload(rate_per_s: float, usual_variant: str) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)
     site = SiteSpec((rate_per_s,) * 8, 0.3, edge, device=Hardware(30), degrades=True)
-    world = SiteWorld(site, seed=1)
-    nodes = SiteNodes(world)
-    world.run(nodes.submit)
+    physics = SitePhysics(site, seed=1)
+    nodes = SiteNodes(physics)
+    physics.run(nodes.submit)
 
     variants = [each.decision.variant for each in nodes.outcomes if each.decision]
     assert variants.count(usual_variant) > len(variants) / 2
-    assert world.compute_on_time_percent() >= 95
+    assert physics.compute_on_time_percent() >= 95
 
 
 def test_a_device_offloads_what_would_take_the_threads_of_a_running_job() -> None:
@@ -179,8 +181,8 @@ def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware,
     """A late request needs about 45 ms, which is over a quarter of the other requests' slack."""
     stall = Disturbance("stall", 1, 3)
     site = SiteSpec((2,), 0.15, edge, Hardware(1000), uplink_mbit=uplink_mbit, num_cameras=1, disturbance=stall, duration_s=25)
-    world = play_drlctl(site, seed=1)
-    assert 1 < max(world.latencies_s) < 15
+    physics = play_drlctl(site, seed=1)
+    assert 1 < max(physics.latencies_s) < 15
 
 
 @pytest.mark.parametrize(

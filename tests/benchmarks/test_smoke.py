@@ -27,8 +27,8 @@ from benchmarks.policies.in_process import Federated
 from drlctl.cli import app
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
-from drlctl.envs.pairing import Pair
-from drlctl.experiments.pretraining.worlds import World
+from drlctl.envs.pairing import ProfiledScenario
+from drlctl.experiments.pretraining.scenarios import DrawnScenario
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
@@ -163,14 +163,16 @@ def test_fleets(run: Run) -> None:
 
 
 @pytest.fixture
-def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
-    """Writes a trace into the current folder, and replaces `load_worlds`."""
+def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
+    """Writes a trace into the current folder, and replaces `load_scenarios`."""
     Path("traces.jsonl.gz").write_bytes(gzip.compress(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}).encode()))
-    return lambda _: {"tiny": Pair(*resolve("tiny.toml", None))}
+    return lambda _: {"tiny": ProfiledScenario(*resolve("tiny.toml", None))}
 
 
 def test_pretrained(run: Run) -> None:
-    tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_action_set_costs(*resolve("tiny.toml", None)).decisions))
+    tiny = SimpleNamespace(
+        profiled=DrawnScenario(*resolve("tiny.toml", None), build_action_set_costs(*resolve("tiny.toml", None)).decisions)
+    )
     assert "| fine-tuned |" in run("pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
 
 
@@ -186,10 +188,10 @@ def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert Path("runs/tasks/curves.png").exists()
 
 
-def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_goals(run: Run, tiny_scenarios: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
     budgets = {"tiny": {"energy_joules": 0.05}}
-    table = run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, BUDGETS=budgets)
+    table = run("goals .", load_scenarios=tiny_scenarios, NUM_REQUESTS=20, NUM_DRIVES=2, BUDGETS=budgets)
     assert "| best weights |" in table
 
 
@@ -213,8 +215,8 @@ def test_sim_speed(run: Run) -> None:
 
 
 def test_tau(run: Run) -> None:
-    world = with_job(*resolve("tiny.toml", None), test_job.JOB)
-    assert "threshold tau" in run("tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: world)
+    profiled = with_job(*resolve("tiny.toml", None), test_job.JOB)
+    assert "threshold tau" in run("tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: profiled)
 
 
 def test_the_real_training_of_tau_learns() -> None:

@@ -18,7 +18,7 @@ import drlctl
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import price_miss
 from drlctl.envs.offload import OffloadEnv
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.register import SIM_ID
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
@@ -140,7 +140,7 @@ def test_a_scenario_that_no_shipped_profile_fits_is_profiled(monkeypatch: pytest
     shipped = resolve("demo", None).profile
     assert shipped.job is not None
     measured = replace(shipped, job=replace(shipped.job, digest=hash_job(scenario.fit)))
-    monkeypatch.setattr(environments, "ensure_pair", lambda *_: Pair(scenario, measured))
+    monkeypatch.setattr(environments, "ensure_pair", lambda *_: ProfiledScenario(scenario, measured))
     with gymnasium.make(SIM_ID, scenario=scenario) as env:
         env.reset(seed=SEED)
         assert env.step(ACTION)[1] < 0

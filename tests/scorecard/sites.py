@@ -14,5 +14,5 @@ def score_sites() -> Iterator[tuple[str, Score]]:
     logging.disable(logging.WARNING)
     for name, site in NAMED_SITES.items():
         for mode in ("hard", "soft"):
-            world = play_drlctl(site._replace(has_hard_deadlines=mode == "hard"), seed=1)
-            yield f"site {name} / {mode}", Score(world.compute_on_time_percent())
+            physics = play_drlctl(site._replace(has_hard_deadlines=mode == "hard"), seed=1)
+            yield f"site {name} / {mode}", Score(physics.compute_on_time_percent())

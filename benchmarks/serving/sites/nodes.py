@@ -14,7 +14,7 @@ from statistics import fmean
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.serving.sites.physics import Computation, SiteWorld
+from benchmarks.serving.sites.physics import Computation, SitePhysics
 from benchmarks.serving.sites.spec import VARIANT_TIMES, ModelSpec, SiteSpec
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.node import VirtualNode
@@ -93,11 +93,11 @@ class SimulatedHost(VirtualNode):
     """A node on its simulated processor."""
 
     def __init__(self, nodes: SiteNodes, name: str, tier: Tier, upstream: str) -> None:
-        world = self._world = nodes.world
+        physics = self._physics = nodes.physics
         self._nodes = nodes
         self._name = name
-        self._processor = world.processors[name]
-        self._manifests = {model.name: build_manifest(model) for model in world.site.models}
+        self._processor = physics.processors[name]
+        self._manifests = {model.name: build_manifest(model) for model in physics.site.models}
         self._running: dict[int, Computation] = {}
         self._cancelled: set[int] = set()
         self._worked_at_s = 0.0
@@ -110,17 +110,17 @@ class SimulatedHost(VirtualNode):
             upstream=upstream,
             controller="controller" if tier == "device" else "",
         )
-        super().__init__(world.clock, build_machine(config, self._equip(tier)))
+        super().__init__(physics.clock, build_machine(config, self._equip(tier)))
         if tier == "device":
             self.machine.node.get_feature(Auditor).random = random.Random(name)
 
         self._measured = {name: self._measure(each) for name, each in self._manifests.items()}
         self._estimates = {name: SpeedEstimate() for name in self._manifests}
         self._reported: dict[str, Speed] = {}
-        world.clock.at(world.rng.uniform(0.1, 1.1), self._start, upstream)
+        physics.clock.at(physics.rng.uniform(0.1, 1.1), self._start, upstream)
 
     def _equip(self, tier: Tier) -> NodeDependencies:
-        site = self._world.site
+        site = self._physics.site
         scenario = self._nodes.scenario
         models = HostedModels(list(self._manifests.values()))
         limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
@@ -177,7 +177,7 @@ class SimulatedHost(VirtualNode):
         self._clock.at(now_s + SPEEDS_PERIOD_S, self._report_speeds)
 
     def handle(self, event: events.Event) -> None:
-        self._world.call_awake(self._name, partial(self._handle_now, event))
+        self._physics.call_awake(self._name, partial(self._handle_now, event))
 
     def _handle_now(self, event: events.Event) -> None:
         super().handle(replace(event, at_s=self._clock.now_s))
@@ -202,7 +202,7 @@ class SimulatedHost(VirtualNode):
         first = rows[0]
         now_s = self._clock.now_s
         cores = self._processor.hardware.cores
-        decode_s = 0.0 if first.start else self._world.site.decode_s * math.ceil(len(rows) / cores)
+        decode_s = 0.0 if first.start else self._physics.site.decode_s * math.ceil(len(rows) / cores)
         run = self._running[first.worker] = Computation(
             left_s=self._processor.draw_s(self._sum_reference_s(first), len(rows)),
             max_threads=cores if first.is_alone else 1,
@@ -245,19 +245,19 @@ class SimulatedHost(VirtualNode):
 class SiteNodes:
     """The nodes of one run, and their clients."""
 
-    def __init__(self, world: SiteWorld) -> None:
-        self.world = world
-        self.scenario = load_site_scenario(degrades=world.site.degrades)
+    def __init__(self, physics: SitePhysics) -> None:
+        self.physics = physics
+        self.scenario = load_site_scenario(degrades=physics.site.degrades)
         self.outcomes: list[Outcome] = []
-        self.hosts = {name: SimulatedHost(self, name, "device", "edge") for name in world.devices}
-        self.hosts["edge"] = SimulatedHost(self, "edge", "edge", "cloud" if world.site.cloud else "")
-        if world.site.cloud:
+        self.hosts = {name: SimulatedHost(self, name, "device", "edge") for name in physics.devices}
+        self.hosts["edge"] = SimulatedHost(self, "edge", "edge", "cloud" if physics.site.cloud else "")
+        if physics.site.cloud:
             self.hosts["cloud"] = SimulatedHost(self, "cloud", "cloud", "")
 
     def submit(self, index: int) -> None:
-        site = self.world.site
-        request = self.world.requests[index]
-        device = self.hosts[self.world.devices[request.device]]
+        site = self.physics.site
+        request = self.physics.requests[index]
+        device = self.hosts[self.physics.devices[request.device]]
         unanswered = device.machine.node.pipeline.requests
         if len(unanswered) >= MAX_UNANSWERED:  # as in the HTTP frontend
             device.handle(events.FrontendFull(peer=b"client", at_s=0.0))
@@ -274,13 +274,13 @@ class SiteNodes:
         if isinstance(send.message, Outcome):
             self.outcomes.append(send.message)
             if send.message.status in ANSWERED:
-                self.world.record_response(send.message.request_id)
+                self.physics.record_response(send.message.request_id)
             return
 
         num_bytes = send.num_bytes or count_sealed_bytes(send.message, send.payload)
         if send.target == "controller":
             outbox = self.hosts[sender].machine.node.get_feature(DeviceReports).outbox
-            self.world.send(sender, "edge", num_bytes, outbox.on_answer)
+            self.physics.send(sender, "edge", num_bytes, outbox.on_answer)
             return
 
         event = events.Received(
@@ -293,10 +293,10 @@ class SiteNodes:
             at_s=0.0,
         )
         receiver = send.peer.decode()
-        self.world.send(sender, receiver, num_bytes, partial(self.hosts[receiver].handle, event))
+        self.physics.send(sender, receiver, num_bytes, partial(self.hosts[receiver].handle, event))
 
 
-def play_drlctl(site: SiteSpec, seed: int) -> SiteWorld:
-    world = SiteWorld(site, seed)
-    world.run(SiteNodes(world).submit)
-    return world
+def play_drlctl(site: SiteSpec, seed: int) -> SitePhysics:
+    physics = SitePhysics(site, seed)
+    physics.run(SiteNodes(physics).submit)
+    return physics

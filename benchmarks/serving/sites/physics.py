@@ -72,11 +72,11 @@ class Computation:
 class Processor:
     """A CPU whose cores are shared among its runs, or an accelerator that cannot cancel a run."""
 
-    def __init__(self, world: SiteWorld, hardware: Hardware, stall: Disturbance | None) -> None:
+    def __init__(self, physics: SitePhysics, hardware: Hardware, stall: Disturbance | None) -> None:
         self.hardware = hardware
         self.stall = stall
-        self._clock = world.clock
-        self._rng = world.rng
+        self._clock = physics.clock
+        self._rng = physics.rng
         self._runs: list[Computation] = []
         self._updated_at_s = 0.0
         self._num_updates = 0
@@ -146,7 +146,7 @@ class Processor:
         return [speed / contention * min(1.0, hardware.cores / count) for speed in speeds]
 
 
-class SiteWorld:
+class SitePhysics:
     """The clock, the links and the processors of one run, and the latencies that clients see."""
 
     def __init__(self, site: SiteSpec, seed: int) -> None:

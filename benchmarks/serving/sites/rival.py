@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from benchmarks.serving.sites.physics import START_S, Computation, SiteWorld
+from benchmarks.serving.sites.physics import START_S, Computation, SitePhysics
 from benchmarks.serving.sites.spec import VARIANT_TIMES, SiteSpec
 
 
@@ -29,10 +29,10 @@ class RivalSettings(NamedTuple):
 
 
 class FixedPlacement:
-    """One run of a rival. Requests are known by their index in the world's list."""
+    """One run of a rival. Requests are known by their index in the physics's list."""
 
-    def __init__(self, world: SiteWorld, settings: RivalSettings) -> None:
-        self._world = world
+    def __init__(self, physics: SitePhysics, settings: RivalSettings) -> None:
+        self._physics = physics
         self._settings = settings
         self._waiting = defaultdict[int, deque[int]](deque)
         self._num_connections = Counter[int]()
@@ -40,70 +40,70 @@ class FixedPlacement:
         self._num_running = Counter[str]()
 
     def submit(self, index: int) -> None:
-        device = self._world.requests[index].device
+        device = self._physics.requests[index].device
         self._waiting[device].append(index)
         self._dispatch(device)
 
     def _list_route(self, index: int) -> Sequence[str]:
-        device = self._world.devices[self._world.requests[index].device]
+        device = self._physics.devices[self._physics.requests[index].device]
         length = 1 + ("device", "edge", "cloud").index(self._settings.tier)
         return (device, "edge", "cloud")[:length]
 
     def _travel(self, route: Sequence[str], num_bytes: int, arrive: Callable[[], None]) -> None:
         if len(route) == 1:
-            self._world.clock.at(self._world.clock.now_s, arrive)
+            self._physics.clock.at(self._physics.clock.now_s, arrive)
         else:
             go_on = partial(self._travel, route[1:], num_bytes, arrive)
-            self._world.send(route[0], route[1], num_bytes, go_on)
+            self._physics.send(route[0], route[1], num_bytes, go_on)
 
     def _dispatch(self, device: int) -> None:
-        world = self._world
+        physics = self._physics
         waiting = self._waiting[device]
         while waiting and self._num_connections[device] < self._settings.connection_limit:
             index = waiting.popleft()
-            waited_s = world.clock.now_s - START_S - world.requests[index].at_s
-            if waited_s < self._settings.queue_share * world.site.slo_s:
+            waited_s = physics.clock.now_s - START_S - physics.requests[index].at_s
+            if waited_s < self._settings.queue_share * physics.site.slo_s:
                 self._num_connections[device] += 1
                 arrive = partial(self._arrive, index)
-                self._travel(self._list_route(index), world.site.request_bytes, arrive)
+                self._travel(self._list_route(index), physics.site.request_bytes, arrive)
 
     def _arrive(self, index: int) -> None:
-        world = self._world
+        physics = self._physics
         machine = self._list_route(index)[-1]
-        is_cpu = world.processors[machine].hardware.provider == "cpu"  # its workers decode
-        decode_s = 0.0 if is_cpu else world.site.decode_s
-        world.clock.at(world.clock.now_s + decode_s, self._enqueue, machine, index)
+        is_cpu = physics.processors[machine].hardware.provider == "cpu"  # its workers decode
+        decode_s = 0.0 if is_cpu else physics.site.decode_s
+        physics.clock.at(physics.clock.now_s + decode_s, self._enqueue, machine, index)
 
     def _enqueue(self, machine: str, index: int) -> None:
-        self._queued_at_s[machine][index] = self._world.clock.now_s
+        self._queued_at_s[machine][index] = self._physics.clock.now_s
         self._serve(machine)
 
     def _serve(self, machine: str) -> None:
-        world = self._world
-        processor = world.processors[machine]
+        physics = self._physics
+        processor = physics.processors[machine]
         hardware = processor.hardware
         is_cpu = hardware.provider == "cpu"
         num_workers = hardware.cores // self._settings.threads if is_cpu else hardware.instances
-        time_factor = min(VARIANT_TIMES.values()) if world.site.degrades else 1.0
+        time_factor = min(VARIANT_TIMES.values()) if physics.site.degrades else 1.0
 
         while self._num_running[machine] < num_workers and (batch := self._take_batch(machine)):
             self._num_running[machine] += 1
-            reference_s = time_factor * world.requests[batch[0]].model.reference_s
+            reference_s = time_factor * physics.requests[batch[0]].model.reference_s
             finish = partial(self._finish, machine, batch)
             work_s = processor.draw_s(reference_s, len(batch))
             run = Computation(work_s, self._settings.threads, finish)
-            decode_s = world.site.decode_s if is_cpu else 0.0
-            world.clock.at(world.clock.now_s + decode_s, processor.start, run)
+            decode_s = physics.site.decode_s if is_cpu else 0.0
+            physics.clock.at(physics.clock.now_s + decode_s, processor.start, run)
 
     def _take_batch(self, machine: str) -> list[int]:
-        world = self._world
+        physics = self._physics
         queue = self._queued_at_s[machine]
         batch: list[int] = []
         for index, queued_at_s in list(queue.items()):
-            if world.clock.now_s - queued_at_s > world.site.slo_s / 2:
+            if physics.clock.now_s - queued_at_s > physics.site.slo_s / 2:
                 del queue[index]
                 self._travel(self._list_route(index)[::-1], 0, partial(self._release, index))
-            elif not batch or world.requests[index].model == world.requests[batch[0]].model:
+            elif not batch or physics.requests[index].model == physics.requests[batch[0]].model:
                 del queue[index]
                 batch.append(index)
             if len(batch) == self._settings.max_batch:
@@ -113,24 +113,24 @@ class FixedPlacement:
     def _finish(self, machine: str, batch: list[int]) -> None:
         self._num_running[machine] -= 1
         for index in batch:
-            num_bytes = self._world.requests[index].model.response_bytes
+            num_bytes = self._physics.requests[index].model.response_bytes
             self._travel(self._list_route(index)[::-1], num_bytes, partial(self._respond, index))
         self._serve(machine)
 
     def _respond(self, index: int) -> None:
-        self._world.record_response(index)
+        self._physics.record_response(index)
         self._release(index)
 
     def _release(self, index: int) -> None:
-        device = self._world.requests[index].device
+        device = self._physics.requests[index].device
         self._num_connections[device] -= 1
         self._dispatch(device)
 
 
-def play_rival(site: SiteSpec, settings: RivalSettings, seed: int) -> SiteWorld:
-    world = SiteWorld(site, seed)
-    world.run(FixedPlacement(world, settings).submit)
-    return world
+def play_rival(site: SiteSpec, settings: RivalSettings, seed: int) -> SitePhysics:
+    physics = SitePhysics(site, seed)
+    physics.run(FixedPlacement(physics, settings).submit)
+    return physics
 
 
 def tune_rival(site: SiteSpec, seed: int) -> RivalSettings:

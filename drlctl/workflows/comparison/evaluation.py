@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.console.output import note
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
 from drlctl.envs.simulation.supported import describe_unmodelled, list_unmodelled
 from drlctl.envs.workload import compute_mean_rate_per_s
@@ -31,7 +31,7 @@ FEWEST_LIVE_REQUESTS = 10
 
 def plan_live(
     given: Scenario, model: str, path: Path | None, names: list[str], seeds: Sequence[int], num_requests: int | None
-) -> tuple[Pair, list[str]]:
+) -> tuple[ProfiledScenario, list[str]]:
     """The scenario, profile and policies for these options of `drlctl evaluate`.  Raises what `ensure_pair` raises.
 
     A slow model stretches the default episodes to an hour or more in all.  It gets three short ones instead, and fewer policies.
@@ -42,7 +42,7 @@ def plan_live(
         short = EvaluationConfig(num_requests=count_live_requests(given, compute_mean_rate_per_s(scenario.workload)), max_repeats=1)
         scenario = replace(scenario, evaluation=short)
         names = names or list(FOR_SLOW_MODELS)
-    return Pair(override_evaluation(scenario, seeds, num_requests), profile), names
+    return ProfiledScenario(override_evaluation(scenario, seeds, num_requests), profile), names
 
 
 def evaluate_live(

@@ -1,9 +1,9 @@
 """`drlctl evaluate --site` as functions: compare a site's policy with the heuristics, in the simulator and on the site's machines.
 
-The command first fits the site's world, a scenario and a profile, to its recorded requests (training/measured_site.py).  Then:
+The command first fits the site's scenario, a scenario and a profile, to its recorded requests (training/measured_site.py).  Then:
 
 1. `plan_comparison` chooses the policies, and fits the bundle to the site.
-2. `simulate_site` compares all of them in that world.  With --simulated, no live step follows.
+2. `simulate_site` compares all of them in that scenario.  With --simulated, no live step follows.
 3. `evaluate_site` calls `simulate_site`, and then runs some of the policies on the site's devices, among them the best heuristic.
 """
 
@@ -22,7 +22,7 @@ from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.runs import RunFolder, create_run
@@ -41,7 +41,7 @@ from drlctl.workflows.comparison.evaluation import count_live_requests, override
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
 from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, make_part_policies
-from drlctl.workflows.profiles.recorded_world import keep_world
+from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
 
 MOST_SIMULATED_REQUESTS = 1000
@@ -99,7 +99,7 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
-        site = site._replace(pair=Pair(add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
+        site = site._replace(pair=ProfiledScenario(add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
 
 
@@ -121,7 +121,7 @@ def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
 def simulate_site(
     plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies in the site's world, which is kept in the new run folder.  Arguments and errors as for `evaluate_simulated`."""
+    """Compare the policies in the site's scenario, which is kept in the new run folder.  Arguments and errors as for `evaluate_simulated`."""
     scenario, profile = plan.site.pair
     folder, summary = evaluate_simulated(
         scenario,
@@ -136,19 +136,19 @@ def simulate_site(
         nodes=plan.site.notices,
         progress=progress,
     )
-    keep_world(Pair(adapt_for_evaluation(scenario), profile), folder.path)
+    keep_scenario(ProfiledScenario(adapt_for_evaluation(scenario), profile), folder.path)
     return folder, summary
 
 
 def evaluate_site(
     plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress, num_requests: int | None
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies on the site's machines, after `simulate_site` has done so in the subfolder world/ of the new run.
+    """Compare the policies on the site's machines, after `simulate_site` has done so in the subfolder scenario/ of the new run.
 
     `num_requests`: of each device in a live episode; None: those of about LIVE_EPISODE_S.  Raises what `compare` raises.
     """
     site = plan.site
-    live = _make_live_world(site, num_requests)
+    live = _make_live_scenario(site, num_requests)
     scenario, profile = live
     reference = choose_reference(plan.names, plan.reference, ())  # raises for CLAIRVOYANT, which cannot run live
     # `learned` is the policy to be judged.  If the site runs a named policy, that is by default the reference.
@@ -156,8 +156,8 @@ def evaluate_site(
     folder = create_run(
         root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
     )
-    keep_world(live, folder.path)
-    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, scale_progress(progress, 0.0, 0.5))
+    keep_scenario(live, folder.path)
+    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.profiled.name, ray, scale_progress(progress, 0.0, 0.5))
     # A summary has the cheapest policy first.
     best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
     bundle = load_bundle(plan.bundle)
@@ -195,8 +195,8 @@ def evaluate_site(
     return folder, summarise_run(folder)
 
 
-def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
-    """The world of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
+def _make_live_scenario(site: MeasuredSite, num_requests: int | None) -> ProfiledScenario:
+    """The scenario of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
     scenario = site.pair.scenario
     if scenario.workload.arrivals:
         rate_per_s = 1 / max(device.gaps_s.mean() for device in site.devices)
@@ -205,4 +205,4 @@ def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
     # Busy processors take time from the site's services, so they are kept awake only if the scenario asks for it.
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))
     scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or count_live_requests(scenario, rate_per_s))
-    return Pair(adapt_for_evaluation(scenario), site.live_profile)
+    return ProfiledScenario(adapt_for_evaluation(scenario), site.live_profile)

@@ -9,7 +9,7 @@ from typing import Any
 
 from drlctl.agents.own_policies import OwnPolicy, is_function, resolve_own
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
@@ -34,7 +34,7 @@ def evaluate_sweep(
     scenario: Scenario,
     key: str,
     values: Sequence[str],
-    make_pair: Callable[[Scenario], Pair],
+    make_pair: Callable[[Scenario], ProfiledScenario],
     *,
     names: Sequence[str],
     own: Mapping[str, Sequence[OwnPolicy]],
@@ -68,7 +68,7 @@ def evaluate_sweep(
     return folder
 
 
-def _check_same_actions(key: str, pairs: Sequence[Pair]) -> None:
+def _check_same_actions(key: str, pairs: Sequence[ProfiledScenario]) -> None:
     if len({build_action_set_costs(*pair).decisions for pair in pairs}) > 1:
         raise InvalidInput(
             f"{key} changes the action set, so a function's actions would mean other decisions for each value; give"

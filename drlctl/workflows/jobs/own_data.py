@@ -60,7 +60,7 @@ def run_on_machines(
     rounds: list[RoundRecord] = []
 
     def keep_round(clients: Sequence[EnrolledClient], record: RoundRecord, report: FitReport) -> None:
-        """Add a round to `rounds`, in the form that the simulation of this job needs (job_world.py)."""
+        """Add a round to `rounds`, in the form that the simulation of this job needs (job_scenario.py)."""
         # The simulator counts local steps.  So epochs are converted to the steps of the largest client.
         epoch_steps = max(1, *(one.ready.num_examples // job.local.batch_size for one in clients if one.ready is not None))
         tau = job.local.epochs * epoch_steps if job.local.epochs else record.tau

@@ -1,6 +1,6 @@
 """Keep the last training job of each model of a site, and let the released policy decide the tau of a new job.
 
-A running job saves its rounds as a `SiteJob`.  `drlctl train --site` simulates that job to learn tau (job_world.py).
+A running job saves its rounds as a `SiteJob`.  `drlctl train --site` simulates that job to learn tau (job_scenario.py).
 When `drlctl fit` prepares the next job on the site, it calls `hand_tau_to_policy`.
 """
 

@@ -1,7 +1,7 @@
 """Profiles of models in files: the user's own in profiles/, and those that come with drlctl.
 
 A profile has a model's measured times, sizes and accuracies on device, edge and cloud.  `find_pair` looks for a file that fits a scenario
-and the model's present build.  It returns a `Pair`: the scenario and the profile, adapted to each other (envs/pairing.py).
+and the model's present build.  It returns a `ProfiledScenario`: the scenario and the profile, adapted to each other (envs/pairing.py).
 This module measures nothing; profiling.py does.  A model that is "only a table" has imported measurements, but no network.
 """
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import PROFILE_DIR, list_shipped_profiles
-from drlctl.envs.pairing import Pair, describe_stretch, pair
+from drlctl.envs.pairing import ProfiledScenario, describe_stretch, pair
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.examples import load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -41,7 +41,7 @@ def choose_profile_path(model: str, scenario: Scenario) -> Path:
     return get_special_path(model, scenario)
 
 
-def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> Pair | None:
+def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> ProfiledScenario | None:
     """The scenario with a profile of `model` (default: the scenario's), from a file that exists.
 
     With `path`, or if the scenario names one, it is this file, which also decides the model.  Otherwise it is the first that fits: the
@@ -74,7 +74,7 @@ def _find_candidates(scenario: Scenario, model: str) -> Iterator[Path]:
         yield PROFILE_DIR / f"{model}.json"
 
 
-def _read(scenario: Scenario, model: str, path: Path) -> Pair:
+def _read(scenario: Scenario, model: str, path: Path) -> ProfiledScenario:
     """The scenario with the profile in a file.  Raises InvalidProfile and InvalidConfig."""
     profile = load_profile(path)
     if model and profile.model != model:

@@ -19,7 +19,7 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.cost.speeds import fit_profile_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.live.training_job import build_job_access
-from drlctl.envs.pairing import Pair, describe_stretch, pair, stretch_to_model
+from drlctl.envs.pairing import ProfiledScenario, describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, make_calibration_scenario
 from drlctl.policy.fallback import NODE_ENTRY
@@ -41,7 +41,7 @@ from drlctl.workflows.profiles.files import choose_profile_path, find_pair
 from drlctl.workflows.profiles.job_profiling import profile_job_live
 
 
-def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> Pair:
+def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> ProfiledScenario:
     """The scenario with a profile that fits, as for `find_pair`.  If there is none, it is measured and saved for the next time.
 
     Raises what `find_pair` and `profile_live` raise.
@@ -56,7 +56,7 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
     return found
 
 
-def _measure_pair(scenario: Scenario, model: str) -> Pair:
+def _measure_pair(scenario: Scenario, model: str) -> ProfiledScenario:
     file = choose_profile_path(model, scenario)
     with ProgressLine() as progress:
         chosen = adapt_to_model(scenario, model, progress)

@@ -1,4 +1,4 @@
-"""Fit a model's profile to a site.  `fit_site_world` (training/measured_site.py) passes the recorded requests of one device.
+"""Fit a model's profile to a site.  `fit_site_scenario` (training/measured_site.py) passes the recorded requests of one device.
 
 The start is the reference profile, which describes the model on this host.  `fit_to_requests` gives it the sizes of the real inputs,
 scales its times to the speeds that the nodes have reported, and corrects speeds, links and overheads by the requests' measured times.
@@ -27,7 +27,7 @@ from drlctl.runtime.inference.speed import slow_down
 from drlctl.runtime.messages import ANSWERED, TIERS
 from drlctl.runtime.profiling.profile import Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
-from drlctl.workflows.profiles.recorded_world import Timeline, is_served
+from drlctl.workflows.profiles.recorded_scenario import Timeline, is_served
 
 LARGEST_INPUT_BYTES = 1 << 28
 MOST_STEPS = 1000

@@ -1,14 +1,14 @@
-"""Fit a world to one model of a site: a scenario and a profile with which the simulator imitates the site's machines, links and load.
+"""Fit a scenario to one model of a site: a scenario and a profile with which the simulator imitates the site's machines, links and load.
 
-`drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_world`, which has these steps:
+`drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_scenario`, which has these steps:
 
 1. Read the present release, the site's configuration, and the requests that the controller has recorded.
 2. Choose the devices to simulate, and replay their arrivals.  With too few requests, let the devices send probes instead.
 3. Fit the profile to the requests of the usual device, which is the one with the median speed (profiles/site_profile.py).
-4. Replay the nodes and links (profiles/recorded_world.py).
+4. Replay the nodes and links (profiles/recorded_scenario.py).
 5. Add the work of other models and devices as background load.
 
-A `Timeline` has the recorded requests of one device to one model.  A `Pair` is a world.
+A `Timeline` has the recorded requests of one device to one model.  A `ProfiledScenario` is a scenario.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from drlctl.envs.cost.action_set import build_action_set_costs, hash_decisions
 from drlctl.envs.cost.model import list_allowed_decisions
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.job_config import JobConfig
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import compute_mean_rate_per_s
@@ -53,7 +53,7 @@ from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_site_scenario
-from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
+from drlctl.workflows.profiles.recorded_scenario import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 
 MOST_REQUESTS = 10_000
@@ -76,7 +76,7 @@ class MeasuredSite(NamedTuple):
     """What training and evaluation need to know of one model of a site."""
 
     folder: Path
-    pair: Pair
+    pair: ProfiledScenario
     """The scenario and the profile that fit the site."""
     policy: ModelPolicy
     """The released policy."""
@@ -88,7 +88,7 @@ class MeasuredSite(NamedTuple):
     notices: Sequence[str]
     """What was found and what is left out, a line each."""
     scratch: Path
-    """The folder with the scenario's traces, which ends with this process.  `keep_world` copies them."""
+    """The folder with the scenario's traces, which ends with this process.  `keep_scenario` copies them."""
     job: JobConfig
     """The configuration's [job].  `pair` has no job."""
 
@@ -120,10 +120,10 @@ class MeasuredSite(NamedTuple):
         return replace(profile, files=self.reference.files.scale_times(decoding))
 
 
-def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
-    """Fit a world to the recorded requests for a model, by default the site's first.  With too few requests, the devices send probes.
+def fit_site_scenario(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
+    """Fit a scenario to the recorded requests for a model, by default the site's first.  With too few requests, the devices send probes.
 
-    `settings` change that world, as in `override_settings`.  `only_connected`: leave out the devices that do not answer now.
+    `settings` change that scenario, as in `override_settings`.  `only_connected`: leave out the devices that do not answer now.
     Raises InvalidRelease without a site, InvalidInput for another model or if no device can be used, InvalidConfig and SystemFailure.
     """
     releases = ReleaseFolder(site)
@@ -157,7 +157,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
         usable = [name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
         if not usable:
             raise InvalidInput("; ".join(["no device can be measured: let a device and an edge join, and see `drlctl status`", *notices]))
-        devices = [_probe(site, name, Pair(scenario, reference), model_dir) for name in usable]
+        devices = [_probe(site, name, ProfiledScenario(scenario, reference), model_dir) for name in usable]
 
     usual = sorted(devices, key=lambda one: one.find_slowdown("device"))[len(devices) // 2]
     profile = fit_to_requests(complete_reference(reference, model_dir, None), scenario, usual.requests)
@@ -171,7 +171,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     load = _estimate_other_load(recorded, devices, len(device_names)) / profile.machines["edge"].cores.number
     if len(device_names) == 1:  # with one device, the load that the edge reports of others is in no record, so it is not counted twice
         load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
-    # The user's settings apply once more, so that they override what was fitted.  The world has no job, so its keys are left out.
+    # The user's settings apply once more, so that they override what was fitted.  The scenario has no job, so its keys are left out.
     without_job = [setting for setting in settings or () if not setting.startswith("job")]
     scenario = override_settings(replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))), without_job)
     if leave_out_reuse(described) != described:
@@ -179,7 +179,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     notices[:0] = _describe(scenario, profile, devices, load)
     return MeasuredSite(
         site,
-        Pair(scenario, profile),
+        ProfiledScenario(scenario, profile),
         releases.policy(release, released.model),
         reference,
         model_dir,
@@ -230,7 +230,7 @@ def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
     return False
 
 
-def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
+def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) -> Timeline:
     """Let a device send a light load to each tier that it reaches and may use.  The controller records none of it."""
     scenario, reference = described
     nodes = ask_status(site, name).telemetry
@@ -252,7 +252,9 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
     if reference.full_variant in speeds["device"].speed.absent:
         decisions = [decision for decision in decisions if decision.cuts[0] == 0]
     requests = []
-    with contextlib.closing(SiteDevice(site, name, Pair(replace(scenario, workload=light), reference), model_dir, decisions)) as device:
+    with contextlib.closing(
+        SiteDevice(site, name, ProfiledScenario(replace(scenario, workload=light), reference), model_dir, decisions)
+    ) as device:
         for decision in decisions:
             began_at_s = time.time()
             episode = run_episode(device, Static("probe", decision), 0)
@@ -298,6 +300,6 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
 
 
 def tune_rule(name: str, site: Path, model: str) -> str:
-    """Tune a rule in the world of a site's model, and return the text by which a release names it.  Raises as `fit_site_world`."""
-    scenario, profile = fit_site_world(site, model).pair
+    """Tune a rule in the scenario of a site's model, and return the text by which a release names it.  Raises as `fit_site_scenario`."""
+    scenario, profile = fit_site_scenario(site, model).pair
     return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))

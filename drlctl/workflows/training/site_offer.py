@@ -55,10 +55,10 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
     is_better = True
-    for name, world in {"on the recorded traffic": recorded, "with other links and loads": recorded.make_varied()}.items():
-        new, old = map(world.evaluate_policy, policies)
+    for name, profiled in {"on the recorded traffic": recorded, "with other links and loads": recorded.make_varied()}.items():
+        new, old = map(profiled.evaluate_policy, policies)
         note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
-        is_better &= is_clearly_less(new, old) if world is recorded else not is_clearly_less(old, new)
+        is_better &= is_clearly_less(new, old) if profiled is recorded else not is_clearly_less(old, new)
     if not is_better and trained.manifest.tau_network is not None and not policy_spec:
         note("the bundle keeps the released network for requests, and has the new one for tau")
         merged = site.policy.bundle.take_tau_network(trained)

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled.state import DEVICE, NEW, NONE, SimulatedAttempt, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import DEVICE, NEW, NONE, SimState, SimulatedAttempt, SimulatedRequest
 
 
-def allocate(world: World, request: SimulatedRequest, node: int, path: int, hop: int) -> SimulatedAttempt:
+def allocate(sim: SimState, request: SimulatedRequest, node: int, path: int, hop: int) -> SimulatedAttempt:
     """A new attempt of a request on a node."""
-    env = world.env
+    env = sim.env
     place = env.first_free_attempt
     if place == NONE:
         place = env.num_attempts
         env.num_attempts += 1
     else:
-        env.first_free_attempt = world.attempts[place].following
-    attempt = world.attempts[place]
+        env.first_free_attempt = sim.attempts[place].following
+    attempt = sim.attempts[place]
     attempt.place = place
     attempt.request = request.place
     attempt.node = node
-    attempt.tier = world.nodes[node].tier
+    attempt.tier = sim.nodes[node].tier
     attempt.path = path
     attempt.hop = hop
     attempt.more_bytes = request.more_bytes
@@ -38,79 +38,79 @@ def allocate(world: World, request: SimulatedRequest, node: int, path: int, hop:
         if request.first_attempt == NONE:
             request.first_attempt = place
         else:
-            world.attempts[request.newest_attempt].sibling = place
+            sim.attempts[request.newest_attempt].sibling = place
         request.newest_attempt = place
     return attempt
 
 
-def free_all(world: World, request: SimulatedRequest) -> None:
+def free_all(sim: SimState, request: SimulatedRequest) -> None:
     """Free the attempts of a request on all nodes."""
     on_device = request.first_attempt
     while on_device != NONE:
         place = on_device
         while place != NONE:
-            world.attempts[place].following = world.env.first_free_attempt
-            world.env.first_free_attempt = place
-            place = world.attempts[place].upstream
-        on_device = world.attempts[on_device].sibling
+            sim.attempts[place].following = sim.env.first_free_attempt
+            sim.env.first_free_attempt = place
+            place = sim.attempts[place].upstream
+        on_device = sim.attempts[on_device].sibling
 
 
-def find(world: World, place: int, state: int) -> int:
+def find(sim: SimState, place: int, state: int) -> int:
     """The first attempt in this state among the one at `place` and its later siblings, or NONE."""
-    while place != NONE and world.attempts[place].state != state:
-        place = world.attempts[place].sibling
+    while place != NONE and sim.attempts[place].state != state:
+        place = sim.attempts[place].sibling
     return place
 
 
-def append(world: World, first: int, attempt: SimulatedAttempt) -> int:
+def append(sim: SimState, first: int, attempt: SimulatedAttempt) -> int:
     """Append an attempt to the list that begins at `first` and is linked by `following`. Returns the list's new beginning."""
     attempt.following = NONE
     if first == NONE:
         return attempt.place
-    _find_before(world, first, NONE).following = attempt.place
+    _find_before(sim, first, NONE).following = attempt.place
     return first
 
 
-def remove(world: World, first: int, attempt: SimulatedAttempt) -> int:
+def remove(sim: SimState, first: int, attempt: SimulatedAttempt) -> int:
     """Remove an attempt from such a list. Returns the list's new beginning."""
     if first == attempt.place:
         return attempt.following
-    _find_before(world, first, attempt.place).following = attempt.following
+    _find_before(sim, first, attempt.place).following = attempt.following
     return first
 
 
-def _find_before(world: World, before: int, place: int) -> SimulatedAttempt:
-    while world.attempts[before].following != place:
-        before = world.attempts[before].following
-    return world.attempts[before]
+def _find_before(sim: SimState, before: int, place: int) -> SimulatedAttempt:
+    while sim.attempts[before].following != place:
+        before = sim.attempts[before].following
+    return sim.attempts[before]
 
 
-def get_top(world: World, attempt: SimulatedAttempt) -> int:
+def get_top(sim: SimState, attempt: SimulatedAttempt) -> int:
     """The highest tier of an attempt's decision. An early exit may end it before."""
-    return world.demands[attempt.path].top
+    return sim.demands[attempt.path].top
 
 
-def count_bytes(world: World, attempt: SimulatedAttempt, link: int) -> int:
+def count_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
     """The true size of an attempt's Work on the UPLINK or the WAN."""
-    demand = world.demands[attempt.path]
+    demand = sim.demands[attempt.path]
     return int(demand.sent_bytes[link] + demand.sent_bytes_per_byte[link] * attempt.more_bytes + 0.5)
 
 
-def compute_work_s(world: World, attempt: SimulatedAttempt) -> float:
+def compute_work_s(sim: SimState, attempt: SimulatedAttempt) -> float:
     """The true duration of an attempt's job, if it is alone on its node."""
-    demand = world.demands[attempt.path]
+    demand = sim.demands[attempt.path]
     usual_s = demand.work_s[attempt.tier] + demand.work_s_per_byte[attempt.tier] * attempt.more_bytes
-    return world.nodes[attempt.node].time_factor * usual_s
+    return sim.nodes[attempt.node].time_factor * usual_s
 
 
-def expect_work_s(world: World, attempt: SimulatedAttempt) -> float:
+def expect_work_s(sim: SimState, attempt: SimulatedAttempt) -> float:
     """The duration that a node expects of an attempt's job, at slowdown 1."""
-    demand = world.demands[attempt.path]
-    decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(world, attempt.tier, attempt.more_bytes)
-    return world.nodes[attempt.node].time_factor * (demand.reference_s[attempt.tier] + decode_s)
+    demand = sim.demands[attempt.path]
+    decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(sim, attempt.tier, attempt.more_bytes)
+    return sim.nodes[attempt.node].time_factor * (demand.reference_s[attempt.tier] + decode_s)
 
 
-def estimate_decode_s(world: World, tier: int, more_bytes: float) -> float:
+def estimate_decode_s(sim: SimState, tier: int, more_bytes: float) -> float:
     """The time in which a tier's usual machine decodes an image file that is `more_bytes` larger than the mean."""
-    constants = world.env.constants
+    constants = sim.env.constants
     return constants.decode_s[tier] + constants.decode_s_per_byte[tier] * more_bytes

@@ -46,7 +46,7 @@ MODULES = (
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
 """numba's options. Without reference counting and division checks, the loop compiles and runs several times as fast."""
 SPECIAL: dict[object, dict[str, Any]] = {
-    loop.get_world: {"inline": "always"},
+    loop.get_sim: {"inline": "always"},
     hops.get_rates: {"_nrt": True},
     hops.get_transfers: {"_nrt": True},
 }
@@ -70,7 +70,7 @@ def compile_loop() -> CompiledLoop:
 
     from drlctl.envs.simulation.compiled.helper_pipeline import HelperPipeline
 
-    for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
+    for module in MODULES:  # without inlining, each call copies the Simulation state, and the loop takes twice as long
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
                 is_inlined = module is not accounts and function not in NOT_INLINED

@@ -2,7 +2,7 @@
 
     on_arrival --> wait for a credit --> ask --> on_decided --> resume, for each ended attempt and timer --> end
 
-A request is open from its admission to its end. Its `place` is its index in `world.requests`, and `following` links it into a list:
+A request is open from its admission to its end. Its `place` is its index in `sim.requests`, and `following` links it into a list:
 of its device's open requests, of the ended ones, or of the free places.
 """
 
@@ -11,63 +11,63 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
-from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimState, SimulatedRequest
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 
 
-def on_arrival(world: World, node: int) -> None:
+def on_arrival(sim: SimState, node: int) -> None:
     """The next request of the workload arrives. Its device refuses it if too many are in flight, or if its energy is used up."""
-    env = world.env
+    env = sim.env
     constants = env.constants
-    device = world.devices[node]
+    device = sim.devices[node]
     device.busy_until_s = heartbeat.extend_busy(device.busy_until_s, constants.idle_after_s, env.now_s)
-    _note_client(world, node)
-    request = _allocate_request(world, node)
+    _note_client(sim, node)
+    request = _allocate_request(sim, node)
     request.arrival = env.next_arrival
     env.next_arrival += 1
-    request.more_bytes = world.arrivals[request.arrival].more_bytes
+    request.more_bytes = sim.arrivals[request.arrival].more_bytes
     request.arrival_s = env.now_s
     request.due_at_s = env.now_s + constants.deadline_s
     request.duration_s = constants.base_s
     request.gap_s = env.now_s - device.arrived_at_s
     device.arrivals_per_s = device.arrivals_per_s * math.exp(-request.gap_s / ARRIVAL_SMOOTHING_S) + 1 / ARRIVAL_SMOOTHING_S
     device.arrived_at_s = env.now_s
-    has_energy = not accounts.is_used_up(hops.update_accounts(world, node).energy)
+    has_energy = not accounts.is_used_up(hops.update_accounts(sim, node).energy)
     request.is_open = has_energy and device.num_open < constants.max_in_flight
     if not request.is_open:
         env.asked = request.place  # a step whose action has no effect
         return
-    _add_open(world, device, request)
+    _add_open(sim, device, request)
     request.joules = request.heartbeat_joules = device.heartbeat_joules
     device.heartbeat_joules = 0.0
-    if not dispatcher.hold_undecided(world, request):
-        _ask(world, request)
+    if not dispatcher.hold_undecided(sim, request):
+        _ask(sim, request)
 
 
-def _note_client(world: World, node: int) -> None:
-    world.devices[node].used_at_s = world.env.now_s
-    if world.hops[world.nodes[node].first_hop].heartbeat.rest_s:
-        set_rest(world, node)
+def _note_client(sim: SimState, node: int) -> None:
+    sim.devices[node].used_at_s = sim.env.now_s
+    if sim.hops[sim.nodes[node].first_hop].heartbeat.rest_s:
+        set_rest(sim, node)
 
 
-def _allocate_request(world: World, node: int) -> SimulatedRequest:
-    """Take a free place of `world.requests`, or the next unused one, and reset its record for a new request of this device."""
-    env = world.env
+def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
+    """Take a free place of `sim.requests`, or the next unused one, and reset its record for a new request of this device."""
+    env = sim.env
     place = env.first_free
     if place == NONE:
         place = env.num_places
         env.num_places += 1
     else:
-        env.first_free = world.requests[place].following
-    request = world.requests[place]
+        env.first_free = sim.requests[place].following
+    request = sim.requests[place]
     request.place = place
     request.following = NONE
     request.num_users = 1
-    request.number = world.devices[node].num_arrived
-    world.devices[node].num_arrived += 1
+    request.number = sim.devices[node].num_arrived
+    sim.devices[node].num_arrived += 1
     request.node = node
     request.exit_path = request.first_attempt = request.last_attempt = NONE
     request.is_queued = request.is_asked = request.is_answered = False
@@ -77,154 +77,154 @@ def _allocate_request(world: World, node: int) -> SimulatedRequest:
     return request
 
 
-def _add_open(world: World, device: DeviceState, request: SimulatedRequest) -> None:
+def _add_open(sim: SimState, device: DeviceState, request: SimulatedRequest) -> None:
     if device.num_open:
-        _find_open_before(world, device, NONE).following = request.place
+        _find_open_before(sim, device, NONE).following = request.place
     else:
         device.first_open = request.place
     device.num_open += 1
-    world.env.num_open += 1
-    world.env.most_open = max(world.env.most_open, device.num_open)
+    sim.env.num_open += 1
+    sim.env.most_open = max(sim.env.most_open, device.num_open)
 
 
-def remove_open(world: World, request: SimulatedRequest) -> None:
+def remove_open(sim: SimState, request: SimulatedRequest) -> None:
     """Take a request out of its device's list and queue."""
-    device = world.devices[request.node]
+    device = sim.devices[request.node]
     device.num_questions -= request.is_asked
-    dispatcher.forget(world, request)
+    dispatcher.forget(sim, request)
     if device.first_open == request.place:
         device.first_open = request.following
     else:
-        _find_open_before(world, device, request.place).following = request.following
+        _find_open_before(sim, device, request.place).following = request.following
     request.is_open = False
     device.num_open -= 1
-    world.env.num_open -= 1
+    sim.env.num_open -= 1
 
 
-def _find_open_before(world: World, device: DeviceState, place: int) -> SimulatedRequest:
+def _find_open_before(sim: SimState, device: DeviceState, place: int) -> SimulatedRequest:
     before = device.first_open
-    while world.requests[before].following != place:
-        before = world.requests[before].following
-    return world.requests[before]
+    while sim.requests[before].following != place:
+        before = sim.requests[before].following
+    return sim.requests[before]
 
 
-def _ask(world: World, request: SimulatedRequest) -> None:
-    dispatcher.forget(world, request)
+def _ask(sim: SimState, request: SimulatedRequest) -> None:
+    dispatcher.forget(sim, request)
     request.is_asked = True
-    world.devices[request.node].num_questions += 1
-    world.env.asked = request.place
+    sim.devices[request.node].num_questions += 1
+    sim.env.asked = request.place
 
 
-def on_decided(world: World, request: SimulatedRequest) -> None:
+def on_decided(sim: SimState, request: SimulatedRequest) -> None:
     """The agent's decision has reached the device."""
-    _note_client(world, request.node)
+    _note_client(sim, request.node)
     if not request.is_open:
         return
     request.is_asked = False
-    world.devices[request.node].num_questions -= 1
-    attempt = attempts.allocate(world, request, request.node, request.exit_path, request.hop)
+    sim.devices[request.node].num_questions -= 1
+    attempt = attempts.allocate(sim, request, request.node, request.exit_path, request.hop)
     request.last_attempt = attempt.place
-    if attempts.get_top(world, attempt) > DEVICE and world.nodes[request.node].num_hops > 1:
-        routing.note_offload(world, attempt)
-    dispatcher.submit(world, request, attempt)
+    if attempts.get_top(sim, attempt) > DEVICE and sim.nodes[request.node].num_hops > 1:
+        routing.note_offload(sim, attempt)
+    dispatcher.submit(sim, request, attempt)
 
 
-def take_step(world: World, node: int) -> bool:
+def take_step(sim: SimState, node: int) -> bool:
     """Resume one request: for an attempt that has ended, a credit, or its timer. False if there is none."""
-    device = world.devices[node]
-    if world.env.first_signal == NONE and device.num_queued and _find_first_timer(world, device)[1] > world.env.now_s:
-        undecided = dispatcher.advance(world, node)
+    device = sim.devices[node]
+    if sim.env.first_signal == NONE and device.num_queued and _find_first_timer(sim, device)[1] > sim.env.now_s:
+        undecided = dispatcher.advance(sim, node)
         if undecided != NONE:
-            _ask(world, world.requests[undecided])
+            _ask(sim, sim.requests[undecided])
             return True
-    signal = pipeline.take_ended(world)
+    signal = pipeline.take_ended(sim)
     if signal == NONE:
-        place, at_s = _find_first_timer(world, device)
-        if at_s > world.env.now_s:
+        place, at_s = _find_first_timer(sim, device)
+        if at_s > sim.env.now_s:
             return False
     else:
-        place = world.attempts[signal].request
-    request = world.requests[place]
+        place = sim.attempts[signal].request
+    request = sim.requests[place]
     if request.first_attempt == NONE:  # its last moment
-        _ask(world, request)
-    elif request.is_open and _resume(world, request, signal):
-        end(world, request)
+        _ask(sim, request)
+    elif request.is_open and _resume(sim, request, signal):
+        end(sim, request)
     return True
 
 
-def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
+def _resume(sim: SimState, request: SimulatedRequest, signal: int) -> bool:
     """Handle the end of the attempt `signal`, or with NONE the request's timer. Returns whether the request is over."""
-    is_at_risk = world.env.now_s >= request.hedge_at_s
-    if signal != NONE and world.attempts[signal].end == RESULT:
+    is_at_risk = sim.env.now_s >= request.hedge_at_s
+    if signal != NONE and sim.attempts[signal].end == RESULT:
         request.last_attempt = signal
         request.is_answered = True
         return True
     if signal == NONE and is_at_risk:
-        request.hedge_at_s = world.env.now_s + OVERDUE_S if world.attempts[request.first_attempt].state == LOCAL else math.inf
-        failover.suspect(world, request)
+        request.hedge_at_s = sim.env.now_s + OVERDUE_S if sim.attempts[request.first_attempt].state == LOCAL else math.inf
+        failover.suspect(sim, request)
     if is_at_risk or signal != NONE:
-        failover.add_options(world, request)
-    dispatcher.offer(world, request)
+        failover.add_options(sim, request)
+    dispatcher.offer(sim, request)
     place = request.first_attempt
-    while place != NONE and world.attempts[place].state == ENDED:
-        place = world.attempts[place].sibling
+    while place != NONE and sim.attempts[place].state == ENDED:
+        place = sim.attempts[place].sibling
     return place == NONE
 
 
-def _find_first_timer(world: World, device: DeviceState) -> tuple[int, float]:
+def _find_first_timer(sim: SimState, device: DeviceState) -> tuple[int, float]:
     """The request whose timer is due first, and when."""
     first = NONE
     at_s = math.inf
     place = device.first_open
     while place != NONE:
-        if world.requests[place].timer_at_s < at_s:
+        if sim.requests[place].timer_at_s < at_s:
             first = place
-            at_s = world.requests[place].timer_at_s
-        place = world.requests[place].following
+            at_s = sim.requests[place].timer_at_s
+        place = sim.requests[place].following
     return first, at_s
 
 
-def find_next_tick_at_s(world: World, node: int) -> float:
+def find_next_tick_at_s(sim: SimState, node: int) -> float:
     """When a device needs a tick for its requests. They have the same time limit, so the oldest expires first."""
-    device = world.devices[node]
+    device = sim.devices[node]
     if not device.num_open:
         return math.inf
     retry_at_s = device.retry_at_s if device.num_queued else math.inf
-    return min(world.requests[device.first_open].due_at_s, _find_first_timer(world, device)[1], retry_at_s)
+    return min(sim.requests[device.first_open].due_at_s, _find_first_timer(sim, device)[1], retry_at_s)
 
 
-def expire(world: World, node: int) -> None:
+def expire(sim: SimState, node: int) -> None:
     """End the requests that have timed out."""
-    device = world.devices[node]
-    while device.num_open and world.requests[device.first_open].due_at_s <= world.env.now_s:
-        end(world, world.requests[device.first_open])
+    device = sim.devices[node]
+    while device.num_open and sim.requests[device.first_open].due_at_s <= sim.env.now_s:
+        end(sim, sim.requests[device.first_open])
 
 
-def end(world: World, request: SimulatedRequest) -> None:
+def end(sim: SimState, request: SimulatedRequest) -> None:
     """End a request, cancel its attempts, and record its outcome."""
-    env = world.env
+    env = sim.env
     constants = env.constants
-    device = world.devices[request.node]
+    device = sim.devices[request.node]
     place = request.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.sibling
         if pipeline.is_running(attempt):
-            pipeline.cancel(world, attempt)
+            pipeline.cancel(sim, attempt)
         request.joules += constants.computing_watts * attempt.busy_s
         if attempt.has_reply and attempt.end == RESULT:
             request.joules += constants.radio.receive_slope_watts_per_byte_per_s * constants.result_bytes + hops.transmit(env, device, 0.0)
-    hops.note_verdict(world, request.node, not request.is_answered)
+    hops.note_verdict(sim, request.node, not request.is_answered)
     request.duration_s = env.now_s - request.arrival_s
     device.used_at_s = env.now_s
-    remove_open(world, request)
-    add_ended(world, request)
+    remove_open(sim, request)
+    add_ended(sim, request)
 
 
-def add_ended(world: World, request: SimulatedRequest) -> None:
+def add_ended(sim: SimState, request: SimulatedRequest) -> None:
     """Charge a request, and keep it until the caller takes its outcome."""
-    env = world.env
-    balance = hops.update_accounts(world, request.node)
+    env = sim.env
+    balance = hops.update_accounts(sim, request.node)
     accounts.charge_energy(balance, request.joules - request.heartbeat_joules, request.is_answered)
     accounts.count_request(balance, not request.is_answered)
     request.following = env.first_ended
@@ -234,41 +234,41 @@ def add_ended(world: World, request: SimulatedRequest) -> None:
 # ---------------------------------------------------------------- the radio, and rests
 
 
-def on_start(world: World, node: int) -> None:
+def on_start(sim: SimState, node: int) -> None:
     """The episode starts, with a probe."""
-    device = world.devices[node]
-    device.used_at_s = world.env.now_s
+    device = sim.devices[node]
+    device.used_at_s = sim.env.now_s
     device.radio_free_at_s = -math.inf
     device.heartbeat_joules = 0.0
     device.num_uncharged = 1
-    charge_heartbeats(world, node)
+    charge_heartbeats(sim, node)
 
 
-def charge_heartbeats(world: World, node: int) -> None:
+def charge_heartbeats(sim: SimState, node: int) -> None:
     """Charge the device's accounts, and its next admitted request, with the radio energy of the present event's heartbeats."""
-    device = world.devices[node]
+    device = sim.devices[node]
     while device.num_uncharged:
         device.num_uncharged -= 1
-        joules = hops.transmit(world.env, device, 0.0)
+        joules = hops.transmit(sim.env, device, 0.0)
         device.heartbeat_joules += joules
-        accounts.spend(hops.update_accounts(world, node).energy, joules)
+        accounts.spend(hops.update_accounts(sim, node).energy, joules)
 
 
-def set_rest(world: World, node: int) -> None:
+def set_rest(sim: SimState, node: int) -> None:
     """Set the rest, which is the pause between a device's heartbeats, from its recent requests and its budget."""
-    env = world.env
-    device = world.devices[node]
+    env = sim.env
+    device = sim.devices[node]
     idle_after_s = env.constants.idle_after_s
     # `env.steps` are the local steps of a training job. A device that trains is never idle.
     if device.num_open or env.steps.has_begun:
         device.used_at_s = env.now_s
-    rest_s = accounts.compute_pause_s(device.balance, world.nodes[node].num_hops * accounts.HEARTBEAT_BYTES)
+    rest_s = accounts.compute_pause_s(device.balance, sim.nodes[node].num_hops * accounts.HEARTBEAT_BYTES)
     if env.now_s - device.used_at_s >= idle_after_s:
         rest_s = math.inf
     elif not env.steps.has_begun:
         rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
-    for hop in hops.list_node_hops(world, node):
-        uplink = world.hops[hop]
+    for hop in hops.list_node_hops(sim, node):
+        uplink = sim.hops[hop]
         # `set_rest` is true if the device was idle until now. Its last reports then count as new.
         if heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s) and uplink.heartbeat.is_reachable:
             uplink.pong_at_s = uplink.queue_at_s = env.now_s

@@ -21,9 +21,9 @@ from drlctl.envs.simulation.compiled.state import (
     REFUSAL,
     WAITING,
     Hop,
+    SimState,
     SimulatedAttempt,
     SimulatedRequest,
-    World,
 )
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.admission import fits_queue
@@ -34,79 +34,79 @@ from drlctl.runtime.core.peers import congestion, link_estimate
 # ---------------------------------------------------------------- one request
 
 
-def hold_undecided(world: World, request: SimulatedRequest) -> bool:
+def hold_undecided(sim: SimState, request: SimulatedRequest) -> bool:
     """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
-    device = world.devices[request.node]
-    if not (device.num_queued or device.num_questions) and _may_decide(world, request):
+    device = sim.devices[request.node]
+    if not (device.num_queued or device.num_questions) and _may_decide(sim, request):
         return False
-    _enqueue(world, request, request.due_at_s - LAST_SHARE * world.env.constants.deadline_s)
+    _enqueue(sim, request, request.due_at_s - LAST_SHARE * sim.env.constants.deadline_s)
     return True
 
 
-def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> None:
+def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) -> None:
     """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
-    demand = world.demands[attempt.path]
-    estimator.update(world, attempt, NOTHING_AHEAD)
-    if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, world.env.now_s):
-        start(world, attempt)
-    elif _is_unreachable(world, attempt):
-        pipeline.end(world, attempt, LOSS)
-    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
-        pipeline.end(world, attempt, REFUSAL)
-    elif _is_next(world, attempt) and _may_start(world, attempt):
-        start(world, attempt)
+    demand = sim.demands[attempt.path]
+    estimator.update(sim, attempt, NOTHING_AHEAD)
+    if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, sim.env.now_s):
+        start(sim, attempt)
+    elif _is_unreachable(sim, attempt):
+        pipeline.end(sim, attempt, LOSS)
+    elif attempt.estimate.least_s > request.due_at_s - sim.env.now_s:
+        pipeline.end(sim, attempt, REFUSAL)
+    elif _is_next(sim, attempt) and _may_start(sim, attempt):
+        start(sim, attempt)
     else:
-        estimator.update(world, attempt, sum_waiting(world, request, attempt.hop))
-        request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
+        estimator.update(sim, attempt, sum_waiting(sim, request, attempt.hop))
+        request.hedge_at_s = _choose_hedge_at_s(sim, request, attempt)
         attempt.state = WAITING
-        _await_credit(world, request)
+        _await_credit(sim, request)
 
 
-def offer(world: World, request: SimulatedRequest) -> None:
+def offer(sim: SimState, request: SimulatedRequest) -> None:
     """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let those for servers wait."""
-    forget(world, request)
+    forget(sim, request)
     best = NONE
     best_at_s = math.inf
-    place = attempts.find(world, request.first_attempt, NEW)
+    place = attempts.find(sim, request.first_attempt, NEW)
     while place != NONE:
-        option = world.attempts[place]
+        option = sim.attempts[place]
         place = option.sibling
-        estimator.update(world, option, NOTHING_AHEAD)
-        is_backup = attempts.get_top(world, option) == DEVICE
+        estimator.update(sim, option, NOTHING_AHEAD)
+        is_backup = attempts.get_top(sim, option) == DEVICE
         at_s = option.estimate.expected_at_s
-        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(world, option)):
+        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(sim, option)):
             best = option.place
             best_at_s = at_s
-        option.state = WAITING if not is_backup and _may_return(world.hops[option.hop], world.env.now_s) else ENDED
+        option.state = WAITING if not is_backup and _may_return(sim.hops[option.hop], sim.env.now_s) else ENDED
     if best == NONE:
-        _await_credit(world, request)
+        _await_credit(sim, request)
     else:
-        start(world, world.attempts[best])
+        start(sim, sim.attempts[best])
 
 
-def forget(world: World, request: SimulatedRequest) -> None:
+def forget(sim: SimState, request: SimulatedRequest) -> None:
     """Take a request out of the queue, and stop its timer."""
-    world.devices[request.node].num_queued -= request.is_queued
+    sim.devices[request.node].num_queued -= request.is_queued
     request.is_queued = False
     request.timer_at_s = math.inf
 
 
-def _await_credit(world: World, request: SimulatedRequest) -> None:
+def _await_credit(sim: SimState, request: SimulatedRequest) -> None:
     """Queue a request until the first of its options passes its last moment."""
-    until_s = _drop_options(world, request, world.env.now_s)
+    until_s = _drop_options(sim, request, sim.env.now_s)
     if until_s < math.inf:
-        _enqueue(world, request, min(request.hedge_at_s, until_s))
+        _enqueue(sim, request, min(request.hedge_at_s, until_s))
     else:
         request.timer_at_s = request.hedge_at_s
 
 
-def _drop_options(world: World, request: SimulatedRequest, at_s: float) -> float:
+def _drop_options(sim: SimState, request: SimulatedRequest, at_s: float) -> float:
     """Drop the options whose last moment is `at_s` or earlier. Returns the first last moment of the others."""
     until_s = math.inf
-    place = attempts.find(world, request.first_attempt, WAITING)
+    place = attempts.find(sim, request.first_attempt, WAITING)
     while place != NONE:
-        option = world.attempts[place]
-        place = attempts.find(world, option.sibling, WAITING)
+        option = sim.attempts[place]
+        place = attempts.find(sim, option.sibling, WAITING)
         latest_s = request.due_at_s - option.estimate.least_s
         if at_s < latest_s:
             until_s = min(until_s, latest_s)
@@ -115,257 +115,257 @@ def _drop_options(world: World, request: SimulatedRequest, at_s: float) -> float
     return until_s
 
 
-def _enqueue(world: World, request: SimulatedRequest, until_s: float) -> None:
-    world.devices[request.node].num_queued += 1
+def _enqueue(sim: SimState, request: SimulatedRequest, until_s: float) -> None:
+    sim.devices[request.node].num_queued += 1
     request.is_queued = True
     request.timer_at_s = until_s
 
 
-def start(world: World, attempt: SimulatedAttempt) -> None:
+def start(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Start an attempt, and drop the other options of its request."""
-    request = world.requests[attempt.request]
-    _drop_options(world, request, math.inf)
+    request = sim.requests[attempt.request]
+    _drop_options(sim, request, math.inf)
     request.hedge_at_s = math.inf
     request.last_attempt = attempt.place
     attempt.has_started = True
-    if attempts.get_top(world, attempt) > DEVICE:
-        is_used_up = accounts.is_used_up(hops.update_accounts(world, request.node).traffic)
-        if is_used_up or not world.hops[attempt.hop].heartbeat.is_reachable:
-            pipeline.end(world, attempt, REFUSAL if is_used_up else LOSS)
+    if attempts.get_top(sim, attempt) > DEVICE:
+        is_used_up = accounts.is_used_up(hops.update_accounts(sim, request.node).traffic)
+        if is_used_up or not sim.hops[attempt.hop].heartbeat.is_reachable:
+            pipeline.end(sim, attempt, REFUSAL if is_used_up else LOSS)
             return
-        request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
-    pipeline.start(world, attempt)
+        request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(sim, request, attempt)
+    pipeline.start(sim, attempt)
 
 
-def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
-    if attempts.get_top(world, attempt) == DEVICE:
+def _choose_hedge_at_s(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
+    if attempts.get_top(sim, attempt) == DEVICE:
         return math.inf
-    backup_s = failover.estimate_backup_s(world, request)
-    hop = world.hops[attempt.hop]
+    backup_s = failover.estimate_backup_s(sim, request)
+    hop = sim.hops[attempt.hop]
     is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0
     is_doubtful = hop.heartbeat.is_unconfirmed or is_contended
-    return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, world.env.now_s)
+    return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, sim.env.now_s)
 
 
 # ---------------------------------------------------------------- all waiting requests
 
 
-def advance(world: World, node: int) -> int:
+def advance(sim: SimState, node: int) -> int:
     """Start the attempts that have credits, until a request should be decided. Returns that request, or NONE."""
-    device = world.devices[node]
+    device = sim.devices[node]
     device.retry_at_s = math.inf
     while device.num_queued and not device.num_questions:
-        request, option = _pick(world, node)
+        request, option = _pick(sim, node)
         if option == NONE:
             return request
-        forget(world, world.requests[request])
-        start(world, world.attempts[option])
+        forget(sim, sim.requests[request])
+        start(sim, sim.attempts[option])
     return NONE
 
 
-def _pick(world: World, node: int) -> tuple[int, int]:
+def _pick(sim: SimState, node: int) -> tuple[int, int]:
     """The request that gets the next credit, with the option that starts; with NONE if it is undecided."""
-    now_s = world.env.now_s
-    device = world.devices[node]
+    now_s = sim.env.now_s
+    device = sim.devices[node]
     risky_request = risky_option = NONE
     position = 0
     following = device.first_open
     while following != NONE:
-        request = world.requests[following]
+        request = sim.requests[following]
         following = request.following
         position += request.is_queued
         is_in_middle = NUM_SCANNED < position <= device.num_queued - NUM_SCANNED
-        if not request.is_queued or (is_in_middle and not _is_first_for_machine(world, request)):
+        if not request.is_queued or (is_in_middle and not _is_first_for_machine(sim, request)):
             continue
-        if request.first_attempt == NONE and _may_decide(world, request):
+        if request.first_attempt == NONE and _may_decide(sim, request):
             return request.place, NONE
-        place = attempts.find(world, request.first_attempt, WAITING)
+        place = attempts.find(sim, request.first_attempt, WAITING)
         while place != NONE:
-            option = world.attempts[place]
-            if place == request.first_attempt and _is_unreachable(world, option):
+            option = sim.attempts[place]
+            if place == request.first_attempt and _is_unreachable(sim, option):
                 return request.place, place  # it fails at once, so that the request can go elsewhere
-            if _may_start(world, option) and not _is_stale(world, option):
-                estimator.update(world, option, NOTHING_AHEAD)
+            if _may_start(sim, option) and not _is_stale(sim, option):
+                estimator.update(sim, option, NOTHING_AHEAD)
                 expected_at_s = option.estimate.expected_at_s
-                has_reserve = expected_at_s + _estimate_reserve_s(world, option) <= request.due_at_s
-                if has_reserve and is_safe(expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
+                has_reserve = expected_at_s + _estimate_reserve_s(sim, option) <= request.due_at_s
+                if has_reserve and is_safe(expected_at_s - now_s, request.due_at_s - now_s, sim.env.constants.deadline_s):
                     return request.place, place
-                may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(world, option)
-                if may_be_on_time and not _is_needless_risk(world, option):
+                may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(sim, option)
+                if may_be_on_time and not _is_needless_risk(sim, option):
                     risky_request = request.place
                     risky_option = place
-            place = attempts.find(world, option.sibling, WAITING)
+            place = attempts.find(sim, option.sibling, WAITING)
     return risky_request, risky_option
 
 
-def _is_unreachable(world: World, attempt: SimulatedAttempt) -> bool:
-    return attempts.get_top(world, attempt) > DEVICE and not world.hops[attempt.hop].heartbeat.is_reachable
+def _is_unreachable(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    return attempts.get_top(sim, attempt) > DEVICE and not sim.hops[attempt.hop].heartbeat.is_reachable
 
 
-def _estimate_reserve_s(world: World, attempt: SimulatedAttempt) -> float:
-    if attempts.get_top(world, attempt) == DEVICE:
+def _estimate_reserve_s(sim: SimState, attempt: SimulatedAttempt) -> float:
+    if attempts.get_top(sim, attempt) == DEVICE:
         return 0.0
-    return congestion.estimate_reserve_s(world.hops[attempt.hop].estimate.congestion)
+    return congestion.estimate_reserve_s(sim.hops[attempt.hop].estimate.congestion)
 
 
-def _is_stale(world: World, attempt: SimulatedAttempt) -> bool:
-    hop = world.hops[attempt.hop]
-    if attempts.get_top(world, attempt) == DEVICE or not hop.upstream_report.num_others:
+def _is_stale(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    hop = sim.hops[attempt.hop]
+    if attempts.get_top(sim, attempt) == DEVICE or not hop.upstream_report.num_others:
         return False
-    left_s = attempt.due_at_s - world.env.now_s
-    return congestion.is_stale(hop.estimate.congestion, left_s, world.env.constants.deadline_s)
+    left_s = attempt.due_at_s - sim.env.now_s
+    return congestion.is_stale(hop.estimate.congestion, left_s, sim.env.constants.deadline_s)
 
 
-def _is_needless_risk(world: World, attempt: SimulatedAttempt) -> bool:
-    if _may_try_anyway(world, attempt):
+def _is_needless_risk(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    if _may_try_anyway(sim, attempt):
         return False
-    return congestion.is_needless_risk(world.hops[attempt.hop].estimate.congestion, attempt.estimate, attempt.due_at_s)
+    return congestion.is_needless_risk(sim.hops[attempt.hop].estimate.congestion, attempt.estimate, attempt.due_at_s)
 
 
-def _is_next(world: World, attempt: SimulatedAttempt) -> bool:
-    should_yield = _is_stale(world, attempt) or _is_needless_risk(world, attempt)
-    return not world.devices[attempt.node].num_queued and not should_yield
+def _is_next(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    should_yield = _is_stale(sim, attempt) or _is_needless_risk(sim, attempt)
+    return not sim.devices[attempt.node].num_queued and not should_yield
 
 
-def _may_try_anyway(world: World, attempt: SimulatedAttempt) -> bool:
-    return attempts.get_top(world, attempt) == DEVICE or world.hops[attempt.hop].first_attempt == NONE
+def _may_try_anyway(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    return attempts.get_top(sim, attempt) == DEVICE or sim.hops[attempt.hop].first_attempt == NONE
 
 
-def _is_first_for_machine(world: World, request: SimulatedRequest) -> bool:
-    place = world.devices[request.node].first_open
-    while not world.requests[place].is_queued or _find_machine(world, world.requests[place]) != _find_machine(world, request):
-        place = world.requests[place].following
+def _is_first_for_machine(sim: SimState, request: SimulatedRequest) -> bool:
+    place = sim.devices[request.node].first_open
+    while not sim.requests[place].is_queued or _find_machine(sim, sim.requests[place]) != _find_machine(sim, request):
+        place = sim.requests[place].following
     return place == request.place
 
 
-def _find_machine(world: World, request: SimulatedRequest) -> tuple[int, int]:
+def _find_machine(sim: SimState, request: SimulatedRequest) -> tuple[int, int]:
     """The hop and the tier for which a request waits; NONE for both if it has no waiting attempt."""
-    first = _find_first_option(world, request)
+    first = _find_first_option(sim, request)
     if first == NONE:
         return NONE, NONE
-    return world.attempts[first].hop, attempts.get_top(world, world.attempts[first])
+    return sim.attempts[first].hop, attempts.get_top(sim, sim.attempts[first])
 
 
-def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
+def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
     """The work on the device and on a route of the offloads that wait before a request. What seems too late does not count."""
     device_s, uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
-    place = world.devices[request.node].first_open
-    while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
-        other = world.requests[place]
+    place = sim.devices[request.node].first_open
+    while place != NONE and sim.requests[place].due_at_s <= request.due_at_s:
+        other = sim.requests[place]
         place = other.following
-        first = _find_first_option(world, other)
+        first = _find_first_option(sim, other)
         if first == NONE:
             continue
-        option = world.attempts[first]
-        if option.estimate.expected_at_s > other.due_at_s or attempts.get_top(world, option) == DEVICE:
+        option = sim.attempts[first]
+        if option.estimate.expected_at_s > other.due_at_s or attempts.get_top(sim, option) == DEVICE:
             continue
         device_s += option.estimate.local_s
         if option.hop == hop:
             uplink_bytes += option.estimate.uplink_bytes
             edge_s += option.estimate.edge_load_s
             cloud_s += option.estimate.cloud_load_s
-    return device_s / world.nodes[request.node].cores, uplink_bytes, edge_s, cloud_s
+    return device_s / sim.nodes[request.node].cores, uplink_bytes, edge_s, cloud_s
 
 
-def estimate_device_wait_s(world: World, request: SimulatedRequest) -> float:
+def estimate_device_wait_s(sim: SimState, request: SimulatedRequest) -> float:
     """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
-    return workers.estimate_wait_s(world, request.node, request.due_at_s) + sum_waiting(world, request, NONE)[0]
+    return workers.estimate_wait_s(sim, request.node, request.due_at_s) + sum_waiting(sim, request, NONE)[0]
 
 
-def count_waiting(world: World, hop: int) -> int:
+def count_waiting(sim: SimState, hop: int) -> int:
     """The number of requests that wait for a route."""
     number = 0
-    place = world.devices[world.hops[hop].lower].first_open
+    place = sim.devices[sim.hops[hop].lower].first_open
     while place != NONE:
-        its_hop, tier = _find_machine(world, world.requests[place])
+        its_hop, tier = _find_machine(sim, sim.requests[place])
         number += its_hop == hop and tier > DEVICE
-        place = world.requests[place].following
+        place = sim.requests[place].following
     return number
 
 
-def _find_first_option(world: World, request: SimulatedRequest) -> int:
-    return attempts.find(world, request.first_attempt, WAITING) if request.is_queued else NONE
+def _find_first_option(sim: SimState, request: SimulatedRequest) -> int:
+    return attempts.find(sim, request.first_attempt, WAITING) if request.is_queued else NONE
 
 
 # ---------------------------------------------------------------- credits
 
 
-def _may_decide(world: World, request: SimulatedRequest) -> bool:
+def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
     """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return."""
-    now_s = world.env.now_s
+    now_s = sim.env.now_s
     may_return = has_server = False
-    for hop in hops.list_node_hops(world, request.node):
-        has_server |= world.hops[hop].heartbeat.is_reachable
-        may_return |= _may_return(world.hops[hop], now_s)
+    for hop in hops.list_node_hops(sim, request.node):
+        has_server |= sim.hops[hop].heartbeat.is_reachable
+        may_return |= _may_return(sim.hops[hop], now_s)
         for tier in range(EDGE, CLOUD + 1):
-            if hops.has_server(world.hops[hop], tier) and _has_open_window(world, hop, tier):
+            if hops.has_server(sim.hops[hop], tier) and _has_open_window(sim, hop, tier):
                 return True
-    if not _has_idle_worker(world, request.node):
+    if not _has_idle_worker(sim, request.node):
         return False
-    backup_s = failover.estimate_backup_s(world, request)
-    return not may_return or is_device_fast_enough(backup_s, request.due_at_s - now_s, world.env.constants.deadline_s, has_server)
+    backup_s = failover.estimate_backup_s(sim, request)
+    return not may_return or is_device_fast_enough(backup_s, request.due_at_s - now_s, sim.env.constants.deadline_s, has_server)
 
 
-def _may_start(world: World, attempt: SimulatedAttempt) -> bool:
-    top = attempts.get_top(world, attempt)
-    return _has_idle_worker(world, attempt.node) if top == DEVICE else _has_open_window(world, attempt.hop, top)
+def _may_start(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    top = attempts.get_top(sim, attempt)
+    return _has_idle_worker(sim, attempt.node) if top == DEVICE else _has_open_window(sim, attempt.hop, top)
 
 
-def _has_idle_worker(world: World, node: int) -> bool:
-    return world.nodes[node].num_wanted < world.nodes[node].cores
+def _has_idle_worker(sim: SimState, node: int) -> bool:
+    return sim.nodes[node].num_wanted < sim.nodes[node].cores
 
 
-def _has_open_window(world: World, index: int, tier: int) -> bool:
-    hop = world.hops[index]
-    if _awaits_downlink(world, hop) or _is_link_stuck(world, index) or not hop.heartbeat.is_reachable:
+def _has_open_window(sim: SimState, index: int, tier: int) -> bool:
+    hop = sim.hops[index]
+    if _awaits_downlink(sim, hop) or _is_link_stuck(sim, index) or not hop.heartbeat.is_reachable:
         return False
-    if hop.estimate.congestion.window < math.inf and not _fits_congested_link(world, hop):
+    if hop.estimate.congestion.window < math.inf and not _fits_congested_link(sim, hop):
         return False
     if hop.first_attempt == NONE:
         return True
     share = link_share = local_s = 0.0
     place = hop.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.following
         link_share += attempt.estimate.link_share
         local_s = max(local_s, attempt.estimate.local_s)
-        if attempts.get_top(world, attempt) == tier:
+        if attempts.get_top(sim, attempt) == tier:
             share += attempt.estimate.window_share
     if share >= 1 or link_share >= 1:
         return False
-    outstanding_bytes, overdue_s = hops.expect_queue(world, index)
+    outstanding_bytes, overdue_s = hops.expect_queue(sim, index)
     wait_s = outstanding_bytes / hop.estimate.rate_bytes_per_s - local_s
     lead_s = link_estimate.compute_lead_s(hop.estimate)
     if wait_s > lead_s:
-        device = world.devices[hop.lower]
-        device.retry_at_s = min(device.retry_at_s, world.env.now_s + wait_s - lead_s / 2)
+        device = sim.devices[hop.lower]
+        device.retry_at_s = min(device.retry_at_s, sim.env.now_s + wait_s - lead_s / 2)
     return wait_s <= lead_s and overdue_s < STALL_S
 
 
-def _awaits_downlink(world: World, hop: Hop) -> bool:
+def _awaits_downlink(sim: SimState, hop: Hop) -> bool:
     until_s = hop.estimate.abandoned_until_s
-    if world.env.now_s >= until_s:
+    if sim.env.now_s >= until_s:
         return False
-    device = world.devices[hop.lower]
+    device = sim.devices[hop.lower]
     device.retry_at_s = min(device.retry_at_s, until_s)
     return True
 
 
-def _is_link_stuck(world: World, index: int) -> bool:
-    if not world.hops[index].upstream_report.num_others:
+def _is_link_stuck(sim: SimState, index: int) -> bool:
+    if not sim.hops[index].upstream_report.num_others:
         return False
-    _, overdue_s = hops.expect_queue(world, index)
-    return overdue_s >= min(STALL_S, world.env.constants.deadline_s)
+    _, overdue_s = hops.expect_queue(sim, index)
+    return overdue_s >= min(STALL_S, sim.env.constants.deadline_s)
 
 
-def _fits_congested_link(world: World, hop: Hop) -> bool:
+def _fits_congested_link(sim: SimState, hop: Hop) -> bool:
     state = hop.estimate.congestion
-    if hop.upstream_report.num_others and world.env.now_s < state.paused_until_s:
-        device = world.devices[hop.lower]
+    if hop.upstream_report.num_others and sim.env.now_s < state.paused_until_s:
+        device = sim.devices[hop.lower]
         device.retry_at_s = min(device.retry_at_s, state.paused_until_s)
         return False
-    num_in_flight = max(hops.count_attempts(world, hop), world.hops[hop.owner].num_transfers)
+    num_in_flight = max(hops.count_attempts(sim, hop), sim.hops[hop.owner].num_transfers)
     return congestion.fits_window(state, num_in_flight, hop.upstream_report.num_others)
 
 

@@ -3,7 +3,7 @@
 `VectorSim` calls `start`, and then `observe` and `decide` for each request.  This module is the numpy side of the compiled loop (loop.py):
 it owns the arrays of the state, grows them when the loop asks for room, and prices the requests that have ended.
 
-Here `worlds` are those arrays, with a row for each environment, and not a scenario with its profile.  Their `jobs` are computations that
+Here `sims` are those arrays, with a row for each environment, and not a scenario with its profile.  Their `jobs` are computations that
 wait at the nodes, whereas `job` is the training job.  A hop is the connection from a node to one above.
 
 The loop does not see actions.  It gets exit paths: a decision together with the exit at which this request will leave the network.
@@ -33,10 +33,10 @@ from drlctl.envs.simulation.compiled.state import (
     NumberedTransfer,
     QueuedJob,
     ScheduledEvent,
+    SimStates,
     SimulatedAttempt,
     SimulatedRequest,
     Turn,
-    Worlds,
     make_dtype,
     pack_records,
 )
@@ -75,9 +75,9 @@ class EpisodeBatch:
         num_hops = len(setup.connections)
         # The loop finds the earliest timer in a binary tree.  Its leaves are the nodes, rounded up to a power of two.
         self._timers = np.repeat(pack_records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
-        self._forks: Worlds | None = None
+        self._forks: SimStates | None = None
         """Scratch copy of the state, which `compute_pending_cost` runs to the end."""
-        self.worlds = Worlds(
+        self.sims = SimStates(
             **dict.fromkeys(
                 ("envs", "devices", "nodes", "hops", "timers", "size_errors", "rates", "arrivals", "background_s")
             ),  # None until `start`
@@ -100,7 +100,7 @@ class EpisodeBatch:
         """Number of decided requests in each environment."""
         # Devices, nodes and timers start alike in all environments.  Taking their only row N times makes N copies.
         only_row = self._zeros
-        self.worlds = self.worlds._replace(
+        self.sims = self.sims._replace(
             envs=pool.envs[links],
             devices=_take_rows(pool.devices[None], only_row),
             nodes=_take_rows(pool.nodes[None], only_row),
@@ -111,13 +111,13 @@ class EpisodeBatch:
             arrivals=pool.arrivals.ravel(),
             background_s=pool.background_s,
         )
-        self.worlds.nodes["first_step"] = pool.first_steps[links]
-        self.worlds.envs["next_arrival"] = workloads * pool.arrivals.shape[1]
-        self.worlds.envs["next_background"] = pool.first_background[workloads]
+        self.sims.nodes["first_step"] = pool.first_steps[links]
+        self.sims.envs["next_arrival"] = workloads * pool.arrivals.shape[1]
+        self.sims.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:
             last_s = pool.arrivals["at_s"][workloads, self.num_requests - 1]
-            self.job.start(self.worlds.envs, last_s, [pool.other_clients[row] for row in links], tau)
-        compile_loop().start_all(self.worlds, self.job is not None)
+            self.job.start(self.sims.envs, last_s, [pool.other_clients[row] for row in links], tau)
+        compile_loop().start_all(self.sims, self.job is not None)
         self._advance(self._zeros)
 
     @property
@@ -128,7 +128,7 @@ class EpisodeBatch:
     @property
     def asked(self) -> np.ndarray:
         """The DrawnArrival records of the observed requests, [N]."""
-        return self.worlds.arrivals.take(self._turn.asked)
+        return self.sims.arrivals.take(self._turn.asked)
 
     @property
     def over(self) -> bool:
@@ -170,13 +170,13 @@ class EpisodeBatch:
 
         Undecided requests count with the latency that they have so far, unless the price is the user's own.
         """
-        worlds = self.worlds
+        sims = self.sims
         forks = self._forks
-        if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in STATE):
-            forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
-        forks = forks._replace(rates=worlds.rates, arrivals=worlds.arrivals, background_s=worlds.background_s)
+        if forks is None or any(getattr(forks, name).shape != getattr(sims, name).shape for name in STATE):
+            forks = self._forks = sims._replace(**{name: np.empty_like(getattr(sims, name)) for name in STATE})
+        forks = forks._replace(rates=sims.rates, arrivals=sims.arrivals, background_s=sims.background_s)
         waited_s = np.empty(self.num_envs)
-        compile_loop().fork_all(worlds, forks, waited_s)
+        compile_loop().fork_all(sims, forks, waited_s)
         ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._zeros))[1])
         return np.bincount(ended.env, ended.cost, self.num_envs) + self._waiting_per_s * waited_s
 
@@ -184,33 +184,33 @@ class EpisodeBatch:
         """Environments in the same state, which go on by themselves.  They must have no training job."""
         assert self.job is None, "the rounds of a job are not copied"
         other = copy.copy(self)
-        other.worlds = self.worlds._replace(**{name: _copy_records(getattr(self.worlds, name)) for name in STATE})
+        other.sims = self.sims._replace(**{name: _copy_records(getattr(self.sims, name)) for name in STATE})
         return other
 
     def _advance(self, exit_paths: np.ndarray) -> np.ndarray:
         self._turn = self._make_turn(self.index, exit_paths)
-        self.worlds, ended = self._run(self.worlds, self._turn)
+        self.sims, ended = self._run(self.sims, self._turn)
         return ended
 
     def _make_turn(self, num_decided: int, exit_paths: np.ndarray) -> Turn:
         num = self.num_envs
         return Turn(num_decided, exit_paths, asked=np.zeros(num, np.int64), at_s=np.zeros(num), observed=np.zeros((num, SIZE)))
 
-    def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
-        """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""
+    def _run(self, sims: SimStates, turn: Turn) -> tuple[SimStates, np.ndarray]:
+        """Run the loop, and grow its lists when needed.  Returns the simulation states and the records of the requests that have ended."""
         num_ended = 0
         while True:
             # Make room for the case that all requests end.  This keeps the records so far.
-            if len(self._ended) < worlds.requests.size:
-                self._ended = np.resize(self._ended.view(np.uint8), worlds.requests.size * self._ended.itemsize).view(self._ended.dtype)
-            reasons, num_ended = compile_loop().advance_all(worlds, turn, self._ended, num_ended)
+            if len(self._ended) < sims.requests.size:
+                self._ended = np.resize(self._ended.view(np.uint8), sims.requests.size * self._ended.itemsize).view(self._ended.dtype)
+            reasons, num_ended = compile_loop().advance_all(sims, turn, self._ended, num_ended)
             if not reasons:
-                return worlds, _copy_records(self._ended[:num_ended])
+                return sims, _copy_records(self._ended[:num_ended])
             # A list grows by appending a copy of itself.  So every position of a ring buffer still finds its entry after the wrap-around.
             names = [name for reason, name in _GROWN.items() if reasons & reason]
-            worlds = worlds._replace(**{name: _double(getattr(worlds, name)) for name in names})
+            sims = sims._replace(**{name: _double(getattr(sims, name)) for name in names})
             if reasons & loop.AGGREGATED and self.job is not None:  # the loop also stops when a round of the training job has ended
-                self.job.begin_next(worlds.envs)
+                self.job.begin_next(sims.envs)
 
     def _price_ended(self, ended: np.ndarray) -> EndedBatch:
         quantities = EndedQuantities(self.setup, ended)

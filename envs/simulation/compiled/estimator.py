@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from drlctl.envs.simulation.compiled import attempts, hops, workers
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimulatedAttempt, World
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimState, SimulatedAttempt
 from drlctl.runtime.core.latency import compute_surplus_s, compute_window_share, estimate_done_s
 from drlctl.runtime.core.peers import contention, link_estimate
 from drlctl.runtime.core.queue.estimates import SMOOTHING
@@ -29,31 +29,31 @@ class HopLoad(NamedTuple):
     downlink_s: float
 
 
-def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
+def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     """Estimate an attempt that starts now. Servers need only its least times."""
-    now_s = world.env.now_s
-    demand = world.demands[attempt.path]
+    now_s = sim.env.now_s
+    demand = sim.demands[attempt.path]
     estimate = attempt.estimate
     ahead_device_s, ahead_bytes, ahead_edge_s, ahead_cloud_s = ahead
     ready_s = estimate.local_s = estimate.least_s = estimate.remainder_s = 0.0
     if demand.has_stages[attempt.tier]:
-        node = world.nodes[attempt.node]
-        job_s = attempts.expect_work_s(world, attempt)
+        node = sim.nodes[attempt.node]
+        job_s = attempts.expect_work_s(sim, attempt)
         estimate.local_s = workers.estimate_slowdown(node, now_s) * job_s
         estimate.least_s = workers.estimate_least_slowdown(node, now_s) * job_s
-        ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + ahead_device_s + estimate.local_s
+        ready_s = workers.estimate_wait_s(sim, attempt.node, attempt.due_at_s) + ahead_device_s + estimate.local_s
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
         return
 
-    hop = world.hops[attempt.hop]
+    hop = sim.hops[attempt.hop]
     link = hop.estimate
     has_wan = demand.top == CLOUD and not hop.leads_to_cloud
-    estimate.uplink_bytes = estimate_bytes(world, attempt, attempt.tier)
-    estimate.wan_bytes = estimate_bytes(world, attempt, WAN) if has_wan else 0
+    estimate.uplink_bytes = estimate_bytes(sim, attempt, attempt.tier)
+    estimate.wan_bytes = estimate_bytes(sim, attempt, WAN) if has_wan else 0
     wan_delays_s = 2 * hop.upstream_report.wan_delay_s * has_wan
-    edge_s, estimate.edge_load_s = _estimate_server(world, attempt, EDGE)
-    cloud_s, estimate.cloud_load_s = _estimate_server(world, attempt, CLOUD)
+    edge_s, estimate.edge_load_s = _estimate_server(sim, attempt, EDGE)
+    cloud_s, estimate.cloud_load_s = _estimate_server(sim, attempt, CLOUD)
     estimate.upstream_s = edge_s + wan_delays_s + cloud_s
     estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s) + 2 * link.delay_s + estimate.upstream_s
     estimate.least_s += estimate.remainder_s
@@ -61,9 +61,9 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     if attempt.tier > DEVICE:
         return
 
-    load = expect_load(world, hop)
+    load = expect_load(sim, hop)
     wan_s = wan_delays_s + estimate.wan_bytes / max(hop.upstream_report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
-    link_backlog_s = (hops.expect_queue(world, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
+    link_backlog_s = (hops.expect_queue(sim, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
     arrives_s = estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s) + 2 * link.delay_s
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
     estimate.arrives_at_s = now_s + arrives_s
@@ -82,21 +82,21 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     estimate.window_share = compute_window_share(*last_server, hop.upstream_report.num_others)
 
 
-def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tuple[float, float]:
+def _estimate_server(sim: SimState, attempt: SimulatedAttempt, tier: int) -> tuple[float, float]:
     """An attempt's compute time on an upstream tier, and what it adds to the backlog there."""
-    hop = world.hops[attempt.hop]
+    hop = sim.hops[attempt.hop]
     if not hops.has_server(hop, tier):
         return 0.0, 0.0
     is_next = tier == EDGE or hop.leads_to_cloud
-    server = world.nodes[hop.upper if is_next else -1]
+    server = sim.nodes[hop.upper if is_next else -1]
     slowdown = hop.queue.slowdown if is_next else hop.upstream_report.cloud.slowdown
-    work_s = world.demands[attempt.path].reference_s[tier] * server.time_factor * slowdown
+    work_s = sim.demands[attempt.path].reference_s[tier] * server.time_factor * slowdown
     return work_s, work_s / server.cores
 
 
-def expect_load(world: World, hop: Hop) -> HopLoad:
+def expect_load(sim: SimState, hop: Hop) -> HopLoad:
     """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
-    now_s = world.env.now_s
+    now_s = sim.env.now_s
     edge_free_at_s = contention.expect_free_at_s(hop.queue.backlog_s, hop.queue_at_s, hop.upstream_report.others_load, now_s)
     cloud_free_at_s = cloud_at_s = own_edge_s = own_cloud_s = 0.0
     num_on_edge = num_in_cloud = wan_bytes = 0
@@ -110,17 +110,17 @@ def expect_load(world: World, hop: Hop) -> HopLoad:
     downlink_free_at_s = hop.estimate.answered_at_s
     place = hop.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.following
         estimate = attempt.estimate
         downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
         there_at_s = min(estimate.arrives_at_s, now_s)
-        if world.demands[attempt.path].has_stages[EDGE]:
+        if sim.demands[attempt.path].has_stages[EDGE]:
             num_on_edge += 1
             own_edge_s += estimate.edge_load_s
             if attempt.acknowledged_at_s > hop.queue_at_s:
                 edge_free_at_s = max(edge_free_at_s, there_at_s) + estimate.edge_load_s
-        if world.demands[attempt.path].has_stages[CLOUD]:
+        if sim.demands[attempt.path].has_stages[CLOUD]:
             num_in_cloud += 1
             own_cloud_s += estimate.cloud_load_s
             wan_bytes += estimate.wan_bytes
@@ -132,20 +132,20 @@ def expect_load(world: World, hop: Hop) -> HopLoad:
     return HopLoad(edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes, downlink_s)
 
 
-def estimate_bytes(world: World, attempt: SimulatedAttempt, link: int) -> int:
+def estimate_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
     """The expected size of an attempt's Work on the UPLINK or the WAN."""
-    demand = world.demands[attempt.path]
+    demand = sim.demands[attempt.path]
     num_bytes = demand.expected_bytes[link] + demand.gets_file[link + 1] * attempt.more_bytes
     if demand.size_key[link] != NONE and attempt.tier == DEVICE:
-        num_bytes += world.size_errors[attempt.node][demand.size_key[link]]
+        num_bytes += sim.size_errors[attempt.node][demand.size_key[link]]
     return int(num_bytes + 0.5)
 
 
-def record_sizes(world: World, attempt: SimulatedAttempt) -> None:
+def record_sizes(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Let a device learn the sizes of an answered attempt's compressed messages."""
-    demand = world.demands[attempt.path]
-    errors = world.size_errors[attempt.node]
+    demand = sim.demands[attempt.path]
+    errors = sim.size_errors[attempt.node]
     for link in range(demand.exit_tier):
         key = demand.size_key[link]
-        if key != NONE and (link == UPLINK or not world.hops[attempt.hop].leads_to_cloud):
+        if key != NONE and (link == UPLINK or not sim.hops[attempt.hop].leads_to_cloud):
             errors[key] += SMOOTHING * (demand.sent_bytes[link] - demand.expected_bytes[link] - errors[key])

@@ -2,38 +2,38 @@
 
 Events at the same time keep the order in which they were scheduled.
 
-`World` is here the state of one simulated environment (state.py). A `request` is an index into `world.requests`, whose slots are reused.
-`world.events` is the heap from index 1 on, and index 0 holds the event that is being handled.
-`world.timers` has one timer for each node in its second half. Each parent is a copy of its earlier child, so index 1 is the earliest.
+`SimState` is here the state of one simulated environment (state.py). A `request` is an index into `sim.requests`, whose slots are reused.
+`sim.events` is the heap from index 1 on, and index 0 holds the event that is being handled.
+`sim.timers` has one timer for each node in its second half. Each parent is a copy of its earlier child, so index 1 is the earliest.
 """
 
 from __future__ import annotations
 
 from drlctl.envs.simulation.compiled import attempts
-from drlctl.envs.simulation.compiled.state import NONE, ScheduledEvent, World
+from drlctl.envs.simulation.compiled.state import NONE, ScheduledEvent, SimState
 
 
-def use(world: World, request: int) -> None:
+def use(sim: SimState, request: int) -> None:
     """Count one more reference to a request."""
     if request != NONE:
-        world.requests[request].num_users += 1
+        sim.requests[request].num_users += 1
 
 
-def release(world: World, request: int) -> None:
+def release(sim: SimState, request: int) -> None:
     """Drop one reference to a request. After the last one, its slot joins the linked list of free slots."""
     if request == NONE:
         return
-    released = world.requests[request]
+    released = sim.requests[request]
     released.num_users -= 1
     if not released.num_users:
-        attempts.free_all(world, released)
-        released.following = world.env.first_free
-        world.env.first_free = request
+        attempts.free_all(sim, released)
+        released.following = sim.env.first_free
+        sim.env.first_free = request
 
 
-def set_timer(world: World, node: int, what: int, at_s: float) -> None:
+def set_timer(sim: SimState, node: int, what: int, at_s: float) -> None:
     """Replace the timer of a node. `what` is the timer's kind. Of two at the same time, the smaller kind comes first."""
-    timers = world.timers
+    timers = sim.timers
     place = len(timers) // 2 + node
     timer = timers[place]
     if timer.at_s == at_s and timer.what == what:
@@ -49,10 +49,10 @@ def set_timer(world: World, node: int, what: int, at_s: float) -> None:
         timers[place] = timers[2 * place + is_right]
 
 
-def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> ScheduledEvent:
+def schedule(sim: SimState, kind: int, hop: int, request: int, at_s: float) -> ScheduledEvent:
     """Add an event on `hop`, the index of a link. The caller may set further fields of the result until it adds the next."""
-    env = world.env
-    events = world.events
+    env = sim.env
+    events = sim.events
     env.num_events += 1
     env.num_scheduled += 1
     place = env.num_events
@@ -66,14 +66,14 @@ def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> Sc
     event.hop = hop
     event.request = request
     event.transfer = NONE  # it neither carries nor acknowledges a payload
-    use(world, request)
+    use(sim, request)
     return event
 
 
-def take_event(world: World) -> ScheduledEvent:
+def take_event(sim: SimState) -> ScheduledEvent:
     """Remove the first event. The result is valid until the next call, and the caller releases its request."""
-    env = world.env
-    events = world.events
+    env = sim.env
+    events = sim.events
     events[0] = events[1]
     last = events[env.num_events]
     env.num_events -= 1

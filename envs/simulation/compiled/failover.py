@@ -14,95 +14,95 @@ from drlctl.envs.simulation.compiled.state import (
     NONE,
     REFUSAL,
     WAITING,
+    SimState,
     SimulatedRequest,
-    World,
 )
 from drlctl.runtime.core.device.failover import MAX_SENDS
 from drlctl.runtime.core.latency import choose_backup
 from drlctl.runtime.core.peers import heartbeat
 
 
-def add_options(world: World, request: SimulatedRequest) -> None:
+def add_options(sim: SimState, request: SimulatedRequest) -> None:
     """Give a request that has failed or is at risk its further options, as NEW attempts."""
     is_broken = uses_device = is_running = False
     num_sent = 0
     place = request.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.sibling
         is_broken |= attempt.end == LOSS
         if attempt.has_started:
-            is_offloaded = attempts.get_top(world, attempt) > DEVICE
+            is_offloaded = attempts.get_top(sim, attempt) > DEVICE
             num_sent += is_offloaded
             uses_device |= attempt.state == LOCAL or not is_offloaded
             is_running |= pipeline.is_running(attempt)
-    if world.demands[request.exit_path].top == DEVICE or not (world.env.constants.hedge or is_broken):
+    if sim.demands[request.exit_path].top == DEVICE or not (sim.env.constants.hedge or is_broken):
         return
-    would_block = world.demands[request.exit_path].has_stages[DEVICE] and not is_broken and _is_feeding_server(world, request.node)
-    if not (uses_device or would_block) and world.backups_s[-1] < math.inf:
-        attempts.allocate(world, request, request.node, _choose_backup_path(world, request), request.hop)
+    would_block = sim.demands[request.exit_path].has_stages[DEVICE] and not is_broken and _is_feeding_server(sim, request.node)
+    if not (uses_device or would_block) and sim.backups_s[-1] < math.inf:
+        attempts.allocate(sim, request, request.node, _choose_backup_path(sim, request), request.hop)
     if num_sent < MAX_SENDS and not is_running:
-        for hop in hops.list_node_hops(world, request.node):
-            path = _choose_server_path(world, request, hop)
+        for hop in hops.list_node_hops(sim, request.node):
+            path = _choose_server_path(sim, request, hop)
             if path != NONE:
-                attempts.allocate(world, request, request.node, path, hop)
+                attempts.allocate(sim, request, request.node, path, hop)
 
 
-def _is_feeding_server(world: World, node: int) -> bool:
-    for hop in hops.list_node_hops(world, node):
-        place = world.hops[hop].first_attempt
+def _is_feeding_server(sim: SimState, node: int) -> bool:
+    for hop in hops.list_node_hops(sim, node):
+        place = sim.hops[hop].first_attempt
         while place != NONE:
-            if world.attempts[place].state == LOCAL:
+            if sim.attempts[place].state == LOCAL:
                 return True
-            place = world.attempts[place].following
+            place = sim.attempts[place].following
     return False
 
 
-def _choose_backup_path(world: World, request: SimulatedRequest) -> int:
+def _choose_backup_path(sim: SimState, request: SimulatedRequest) -> int:
     # `backups_s` are times of the usual device without decoding, so the other two times are converted.
-    slowdown = _estimate_slowdown(world, request)
-    wait_s = workers.estimate_wait_s(world, request.node, request.due_at_s) / slowdown
-    wait_s += attempts.estimate_decode_s(world, DEVICE, request.more_bytes)
-    return world.env.constants.first_backup + choose_backup(world.backups_s, wait_s, (request.due_at_s - world.env.now_s) / slowdown)
+    slowdown = _estimate_slowdown(sim, request)
+    wait_s = workers.estimate_wait_s(sim, request.node, request.due_at_s) / slowdown
+    wait_s += attempts.estimate_decode_s(sim, DEVICE, request.more_bytes)
+    return sim.env.constants.first_backup + choose_backup(sim.backups_s, wait_s, (request.due_at_s - sim.env.now_s) / slowdown)
 
 
-def _choose_server_path(world: World, request: SimulatedRequest, index: int) -> int:
+def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) -> int:
     """The exit path with which a request may try the route of a hop, or NONE."""
-    hop = world.hops[index]
+    hop = sim.hops[index]
     has_edge = hops.has_server(hop, EDGE)
     has_cloud = hops.has_server(hop, CLOUD)
     place = request.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.sibling
-        if attempt.hop == index and attempts.get_top(world, attempt) > DEVICE:
-            if attempt.state == WAITING or (attempt.end == REFUSAL and attempts.get_top(world, attempt) == EDGE):
+        if attempt.hop == index and attempts.get_top(sim, attempt) > DEVICE:
+            if attempt.state == WAITING or (attempt.end == REFUSAL and attempts.get_top(sim, attempt) == EDGE):
                 return NONE
             if attempt.end == REFUSAL or (attempt.end == LOSS and attempt.has_reply):  # the cloud is full or lost
                 has_cloud = False
-    if not (world.env.constants.hedge or hop.heartbeat.is_reachable):
+    if not (sim.env.constants.hedge or hop.heartbeat.is_reachable):
         return NONE
-    decided = world.demands[request.exit_path]
+    decided = sim.demands[request.exit_path]
     if has_edge:
         return request.exit_path if has_cloud else decided.edge_path
     return decided.cloud_path if has_cloud else NONE
 
 
-def estimate_backup_s(world: World, request: SimulatedRequest) -> float:
+def estimate_backup_s(sim: SimState, request: SimulatedRequest) -> float:
     """The time of a request's fastest backup, without waiting."""
-    return _estimate_slowdown(world, request) * (world.backups_s[-1] + attempts.estimate_decode_s(world, DEVICE, request.more_bytes))
+    return _estimate_slowdown(sim, request) * (sim.backups_s[-1] + attempts.estimate_decode_s(sim, DEVICE, request.more_bytes))
 
 
-def _estimate_slowdown(world: World, request: SimulatedRequest) -> float:
-    node = world.nodes[request.node]
-    return workers.estimate_slowdown(node, world.env.now_s) * node.time_factor
+def _estimate_slowdown(sim: SimState, request: SimulatedRequest) -> float:
+    node = sim.nodes[request.node]
+    return workers.estimate_slowdown(node, sim.env.now_s) * node.time_factor
 
 
-def suspect(world: World, request: SimulatedRequest) -> None:
+def suspect(sim: SimState, request: SimulatedRequest) -> None:
     """Ping the server of a request that is at risk, so that its loss is noticed soon."""
     place = request.first_attempt
     while place != NONE:
-        attempt = world.attempts[place]
+        attempt = sim.attempts[place]
         place = attempt.sibling
-        if pipeline.is_running(attempt) and attempts.get_top(world, attempt) > DEVICE:
-            heartbeat.hurry(world.hops[attempt.hop].heartbeat, world.env.now_s)
+        if pipeline.is_running(attempt) and attempts.get_top(sim, attempt) > DEVICE:
+            heartbeat.hurry(sim.hops[attempt.hop].heartbeat, sim.env.now_s)

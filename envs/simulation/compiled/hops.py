@@ -1,8 +1,8 @@
 """Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/core/peers/connection.py.
 
-Here a `World` is the whole state of one simulated environment (state.py). Tiers are the numbers 0 to 2, from the device up.
-A parameter `request` of type int is a place in `world.requests`.
-A parameter `index` is the number of a hop in `world.hops`. A transfer is a payload that was sent up and is not yet acknowledged.
+Here a `SimState` is the whole state of one simulated environment (state.py). Tiers are the numbers 0 to 2, from the device up.
+A parameter `request` of type int is a place in `sim.requests`.
+A parameter `index` is the number of a hop in `sim.hops`. A transfer is a payload that was sent up and is not yet acknowledged.
 Several hops of a node may share one link. Their `owner` hop then keeps the transfers of all of them (`Hop` in state.py).
 """
 
@@ -27,8 +27,8 @@ from drlctl.envs.simulation.compiled.state import (
     NumberedTransfer,
     QueueReport,
     ScheduledEvent,
+    SimState,
     UpstreamReport,
-    World,
 )
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.peers import congestion, heartbeat, link_estimate
@@ -37,87 +37,87 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
 from drlctl.runtime.transport import tcp_model
 
 
-def get_rates(world: World, direction: Direction) -> Sequence[float]:
+def get_rates(sim: SimState, direction: Direction) -> Sequence[float]:
     """The rates of one direction of a hop."""
-    return world.rates[direction.first_rate : direction.first_rate + direction.num_rates]
+    return sim.rates[direction.first_rate : direction.first_rate + direction.num_rates]
 
 
-def get_way_up(world: World, index: int) -> Direction:
+def get_way_up(sim: SimState, index: int) -> Direction:
     """The upward direction of a hop's link, which other hops may share."""
-    return world.hops[world.hops[index].link].up
+    return sim.hops[sim.hops[index].link].up
 
 
-def get_transfers(world: World, index: int) -> Sequence[NumberedTransfer]:
+def get_transfers(sim: SimState, index: int) -> Sequence[NumberedTransfer]:
     """The payloads of a hop's lower node on its link that are not acknowledged."""
-    owner = world.hops[index].owner
-    return world.transfers[owner][: world.hops[owner].num_transfers]
+    owner = sim.hops[index].owner
+    return sim.transfers[owner][: sim.hops[owner].num_transfers]
 
 
-def queue_payload(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
+def queue_payload(sim: SimState, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
     """Queue a payload, and return when it arrives."""
-    period_s = world.hops[0].heartbeat.period_s  # the same for all hops
-    number = world.requests[request].number if request != NONE else -1
-    return tcp_model.send_payload(direction.line, direction.trace, get_rates(world, direction), float(num_bytes), number, period_s, at_s)
+    period_s = sim.hops[0].heartbeat.period_s  # the same for all hops
+    number = sim.requests[request].number if request != NONE else -1
+    return tcp_model.send_payload(direction.line, direction.trace, get_rates(sim, direction), float(num_bytes), number, period_s, at_s)
 
 
 # ---------------------------------------------------------------- up
 
 
-def add_transfer(world: World, index: int, number: int, num_bytes: int, reply_at_s: float) -> NumberedTransfer:
+def add_transfer(sim: SimState, index: int, number: int, num_bytes: int, reply_at_s: float) -> NumberedTransfer:
     """Add the transfer of a payload that is sent up now."""
-    owner = world.hops[world.hops[index].owner]
-    transfer = world.transfers[owner.owner][owner.num_transfers]
+    owner = sim.hops[sim.hops[index].owner]
+    transfer = sim.transfers[owner.owner][owner.num_transfers]
     transfer.num_bytes = num_bytes
-    transfer.sent_at_s = world.env.now_s
+    transfer.sent_at_s = sim.env.now_s
     transfer.num_in_flight = 0
     transfer.reply_at_s = reply_at_s
     transfer.number = number
     transfer.hop = index
     owner.num_transfers += 1
-    world.env.most_transfers = max(world.env.most_transfers, owner.num_transfers)
+    sim.env.most_transfers = max(sim.env.most_transfers, owner.num_transfers)
     return transfer
 
 
-def expect_ack(world: World, index: int, num_bytes: int) -> int:
+def expect_ack(sim: SimState, index: int, num_bytes: int) -> int:
     """Add the transfer of a probe or an update, which is acknowledged at once. Returns its number, which the acknowledgement repeats."""
-    hop = world.hops[index]
+    hop = sim.hops[index]
     hop.num_sent += 1
-    add_transfer(world, index, NONE - hop.num_sent, num_bytes, 0.0)
+    add_transfer(sim, index, NONE - hop.num_sent, num_bytes, 0.0)
     return NONE - hop.num_sent
 
 
-def expect_queue(world: World, index: int) -> tuple[float, float]:
+def expect_queue(sim: SimState, index: int) -> tuple[float, float]:
     """The bytes that have not left over a hop's link yet, and how late the next acknowledgement is."""
-    return link_estimate.expect_queue(world.hops[index].estimate, get_transfers(world, index), world.env.now_s)
+    return link_estimate.expect_queue(sim.hops[index].estimate, get_transfers(sim, index), sim.env.now_s)
 
 
-def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
+def send_up(sim: SimState, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
     """Send a payload to the upper node of a hop."""
-    charge_traffic(world, index, tcp_model.estimate_traffic(num_bytes))
-    at_s = queue_payload(world, get_way_up(world, index), num_bytes, request, world.env.now_s + world.hops[index].overhead_s)
-    return schedule(world, kind, index, request, at_s)
+    charge_traffic(sim, index, tcp_model.estimate_traffic(num_bytes))
+    at_s = queue_payload(sim, get_way_up(sim, index), num_bytes, request, sim.env.now_s + sim.hops[index].overhead_s)
+    return schedule(sim, kind, index, request, at_s)
 
 
-def send_control(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
+def send_control(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
     """Send a message without a payload to the upper node of a hop."""
-    up = get_way_up(world, index)
-    return schedule(world, kind, index, request, tcp_model.send_control(up.line, up.trace, get_rates(world, up), world.env.now_s))
+    up = get_way_up(sim, index)
+    return schedule(sim, kind, index, request, tcp_model.send_control(up.line, up.trace, get_rates(sim, up), sim.env.now_s))
 
 
-def charge_traffic(world: World, index: int, num_bytes: float) -> None:
+def charge_traffic(sim: SimState, index: int, num_bytes: float) -> None:
     """Charge the lower node of a hop, if it is a device."""
-    node = world.hops[index].lower
+    node = sim.hops[index].lower
     # Devices have the lowest numbers among the nodes.
-    if node < len(world.devices):
-        accounts.spend(update_accounts(world, node).traffic, num_bytes)
+    if node < len(sim.devices):
+        accounts.spend(update_accounts(sim, node).traffic, num_bytes)
 
 
-def update_accounts(world: World, node: int) -> accounts.Accounts:
+def update_accounts(sim: SimState, node: int) -> accounts.Accounts:
     """Bring the accounts of a device to the present time, and return them."""
-    device = world.devices[node]
-    if world.env.constants.has_prices:
-        accounts.advance(device.balance, world.env.now_s - device.counted_at_s)
-    device.counted_at_s = world.env.now_s
+    device = sim.devices[node]
+    if sim.env.constants.has_prices:
+        accounts.advance(device.balance, sim.env.now_s - device.counted_at_s)
+    device.counted_at_s = sim.env.now_s
     return device.balance
 
 
@@ -131,90 +131,90 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
     return float(joules)
 
 
-def send_probe(world: World, index: int) -> None:
+def send_probe(sim: SimState, index: int) -> None:
     """Send a ping with a payload to measure the rate."""
-    number = expect_ack(world, index, PROBE_WIRE_BYTES)
-    send_up(world, index, PROBE, NONE, PROBE_WIRE_BYTES).transfer = number
+    number = expect_ack(sim, index, PROBE_WIRE_BYTES)
+    send_up(sim, index, PROBE, NONE, PROBE_WIRE_BYTES).transfer = number
 
 
-def tick(world: World, index: int) -> int:
+def tick(sim: SimState, index: int) -> int:
     """At a tick that is due: notice a silent upper node, ping and probe. Returns the number of messages."""
-    now_s = world.env.now_s
-    hop = world.hops[index]
+    now_s = sim.env.now_s
+    hop = sim.hops[index]
     beat = hop.heartbeat
     is_waiting = beat.rest_s == 0
-    for transfer in get_transfers(world, index):
+    for transfer in get_transfers(sim, index):
         is_waiting |= transfer.hop == index
-    up = get_way_up(world, index)
+    up = get_way_up(sim, index)
     # A slow transfer that makes progress counts as a sign of life.
-    if beat.is_reachable and is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(world, up), beat.timeout_s, now_s):
+    if beat.is_reachable and is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(sim, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
     if heartbeat.is_silent(beat, now_s):
         heartbeat.on_loss(beat, hop.estimate)
     if now_s < beat.next_ping_at_s:
         return 0
     heartbeat.on_ping(beat, hop.estimate, now_s)
-    for transfer in get_transfers(world, index):
+    for transfer in get_transfers(sim, index):
         if transfer.hop == index:  # the Pong will acknowledge it
             transfer.reply_at_s = min(transfer.reply_at_s, now_s + 2 * hop.estimate.delay_s)
-    ping = send_control(world, index, PING, NONE)
+    ping = send_control(sim, index, PING, NONE)
     ping.time_s = now_s
-    ping.was_alone = not world.hops[hop.owner].num_transfers
-    charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
+    ping.was_alone = not sim.hops[hop.owner].num_transfers
+    charge_traffic(sim, index, accounts.HEARTBEAT_BYTES)
     if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, hop.upstream_report.num_others, now_s):
-        send_probe(world, index)
+        send_probe(sim, index)
         return 2
     return 1
 
 
-def forget_transfers(world: World, index: int, before_s: float) -> None:
+def forget_transfers(sim: SimState, index: int, before_s: float) -> None:
     """Stop waiting for the acknowledgements of a hop's payloads that were sent before this time."""
-    transfers = get_transfers(world, index)
+    transfers = get_transfers(sim, index)
     for place in range(len(transfers) - 1, -1, -1):
         if transfers[place].hop == index and transfers[place].sent_at_s < before_s:
-            _remove_transfer(world, index, place)
+            _remove_transfer(sim, index, place)
 
 
-def forget_transfer(world: World, index: int, number: int) -> None:
+def forget_transfer(sim: SimState, index: int, number: int) -> None:
     """Stop waiting for the acknowledgement of one payload."""
-    place = find_transfer(world, index, number)
+    place = find_transfer(sim, index, number)
     if place != NONE:
-        _remove_transfer(world, index, place)
+        _remove_transfer(sim, index, place)
 
 
-def find_transfer(world: World, index: int, number: int) -> int:
+def find_transfer(sim: SimState, index: int, number: int) -> int:
     """The position of a hop's payload in `get_transfers`, or NONE."""
-    for place, transfer in enumerate(get_transfers(world, index)):
+    for place, transfer in enumerate(get_transfers(sim, index)):
         if transfer.number == number and transfer.hop == index:
             return place
     return NONE
 
 
-def _remove_transfer(world: World, index: int, place: int) -> None:
-    owner = world.hops[index].owner
-    transfers = world.transfers[owner]
-    world.hops[owner].num_transfers -= 1
-    for later in range(place, world.hops[owner].num_transfers):
+def _remove_transfer(sim: SimState, index: int, place: int) -> None:
+    owner = sim.hops[index].owner
+    transfers = sim.transfers[owner]
+    sim.hops[owner].num_transfers -= 1
+    for later in range(place, sim.hops[owner].num_transfers):
         transfers[later] = transfers[later + 1]
 
 
-def count_attempts(world: World, hop: Hop) -> int:
+def count_attempts(sim: SimState, hop: Hop) -> int:
     """The number of attempts that hold a credit of a hop."""
     number = 0
     place = hop.first_attempt
     while place != NONE:
         number += 1
-        place = world.attempts[place].following
+        place = sim.attempts[place].following
     return number
 
 
-def note_verdict(world: World, node: int, is_miss: bool) -> None:
+def note_verdict(sim: SimState, node: int, is_miss: bool) -> None:
     """Count a request that has ended. After a miss, the estimates of the unused links are in doubt."""
-    for index in list_node_hops(world, node):
-        hop = world.hops[index]
+    for index in list_node_hops(sim, node):
+        hop = sim.hops[index]
         congestion.add_verdict(hop.estimate.congestion, is_miss)
-        if is_miss and hop.first_attempt == NONE and not world.hops[hop.owner].num_transfers:
-            heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, world.env.now_s)
+        if is_miss and hop.first_attempt == NONE and not sim.hops[hop.owner].num_transfers:
+            heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, sim.env.now_s)
 
 
 def has_server(hop: Hop, tier: int) -> bool:
@@ -224,22 +224,22 @@ def has_server(hop: Hop, tier: int) -> bool:
     return hop.pong_at_s > 0 if tier == EDGE else hop.upstream_report.reaches_cloud
 
 
-def list_node_hops(world: World, node: int) -> range:
+def list_node_hops(sim: SimState, node: int) -> range:
     """The hops from a node upwards."""
-    return range(world.nodes[node].first_hop, world.nodes[node].first_hop + world.nodes[node].num_hops)
+    return range(sim.nodes[node].first_hop, sim.nodes[node].first_hop + sim.nodes[node].num_hops)
 
 
-def restart(world: World, node: int) -> None:
+def restart(sim: SimState, node: int) -> None:
     """The episode starts: a node's links are empty, and their rates are measured again."""
-    for index in list_node_hops(world, node):
-        _clear(get_way_up(world, index).line)
-        _clear(world.hops[index].down.line)
-    for index in list_node_hops(world, node):
-        hop = world.hops[index]
+    for index in list_node_hops(sim, node):
+        _clear(get_way_up(sim, index).line)
+        _clear(sim.hops[index].down.line)
+    for index in list_node_hops(sim, node):
+        hop = sim.hops[index]
         link_estimate.forget_rate(hop.estimate)
-        forget_transfers(world, index, math.inf)
-        hop.pings_from_s = world.env.now_s
-        send_probe(world, index)
+        forget_transfers(sim, index, math.inf)
+        hop.pings_from_s = sim.env.now_s
+        send_probe(sim, index)
 
 
 def _clear(line: tcp_model.Line) -> None:
@@ -250,15 +250,15 @@ def _clear(line: tcp_model.Line) -> None:
 # ---------------------------------------------------------------- down
 
 
-def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
+def send_down(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
     """Send a message to the lower node of a hop."""
-    env = world.env
-    hop = world.hops[index]
+    env = sim.env
+    hop = sim.hops[index]
     if kind == RESULT:
-        at_s = queue_payload(world, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
+        at_s = queue_payload(sim, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
     else:
         at_s = tcp_model.send_past_queue(hop.down.line, hop.down.trace, env.now_s)
-    return schedule(world, kind, index, request, at_s)
+    return schedule(sim, kind, index, request, at_s)
 
 
 def note_message(hop: Hop, at_s: float) -> None:
@@ -270,62 +270,62 @@ def note_message(hop: Hop, at_s: float) -> None:
     heartbeat.on_progress(hop.heartbeat, hop.estimate, at_s)
 
 
-def on_ack(world: World, index: int, number: int, at_s: float) -> None:
+def on_ack(sim: SimState, index: int, number: int, at_s: float) -> None:
     """Remove the transfer with this number, if there is one. `at_s`: when an immediate acknowledgement came, or would have come."""
-    place = find_transfer(world, index, number)
+    place = find_transfer(sim, index, number)
     if place == NONE:
         return
-    hop = world.hops[index]
-    transfer = world.transfers[hop.owner][place]
+    hop = sim.hops[index]
+    transfer = sim.transfers[hop.owner][place]
     if at_s >= transfer.sent_at_s:
         link_estimate.on_ack(hop.estimate, transfer, at_s)
-        for other in list_node_hops(world, hop.lower):
-            if other != index and world.hops[other].owner == hop.owner:
-                link_estimate.share_rate(hop.estimate, world.hops[other].estimate)
-    _remove_transfer(world, index, place)
+        for other in list_node_hops(sim, hop.lower):
+            if other != index and sim.hops[other].owner == hop.owner:
+                link_estimate.share_rate(hop.estimate, sim.hops[other].estimate)
+    _remove_transfer(sim, index, place)
 
 
-def on_receipt(world: World, event: ScheduledEvent) -> None:
+def on_receipt(sim: SimState, event: ScheduledEvent) -> None:
     """Take in the delayed acknowledgements and the queue report of a reply or a Pong."""
-    hop = world.hops[event.hop]
-    num_bytes = world.env.constants.result_bytes if event.kind == RESULT else 0
+    hop = sim.hops[event.hop]
+    num_bytes = sim.env.constants.result_bytes if event.kind == RESULT else 0
     empty_at_s = link_estimate.date_receipt(hop.estimate, event.sent_at_s, num_bytes, event.at_s)
     place = event.first_arrival
     while place != NONE:
-        arrived = world.attempts[place]
+        arrived = sim.attempts[place]
         place = arrived.next_arrival
         at_s = empty_at_s - (event.sent_at_s - arrived.arrived_at_s)
-        on_ack(world, event.hop, world.requests[arrived.request].arrival, at_s)
+        on_ack(sim, event.hop, sim.requests[arrived.request].arrival, at_s)
         sent = arrived.downstream
         while sent != NONE:  # a receipt names only the request, so it also counts for a later attempt on this hop
-            if world.attempts[sent].hop == event.hop and LOCAL <= world.attempts[sent].state <= UPSTREAM:
-                world.attempts[sent].acknowledged_at_s = at_s
-            sent = world.attempts[sent].sibling
-        release(world, arrived.request)
+            if sim.attempts[sent].hop == event.hop and LOCAL <= sim.attempts[sent].state <= UPSTREAM:
+                sim.attempts[sent].acknowledged_at_s = at_s
+            sent = sim.attempts[sent].sibling
+        release(sim, arrived.request)
     if empty_at_s >= hop.queue_at_s:
         copy_queue(event.queue, hop.queue)
         hop.queue_at_s = empty_at_s
     if event.kind == RESULT:
-        charge_traffic(world, event.hop, tcp_model.estimate_traffic(num_bytes))
+        charge_traffic(sim, event.hop, tcp_model.estimate_traffic(num_bytes))
         link_estimate.on_answer(hop.estimate, num_bytes, empty_at_s, event.at_s)
 
 
-def on_pong(world: World, event: ScheduledEvent) -> None:
+def on_pong(sim: SimState, event: ScheduledEvent) -> None:
     """Store the reports that only a Pong carries, and measure the link."""
-    hop = world.hops[event.hop]
+    hop = sim.hops[event.hop]
     hop.pong_at_s = event.at_s
     hop.upstream_report.mean_jobs = event.upstream_report.mean_jobs
     hop.upstream_report.others_share = event.upstream_report.others_share
     hop.upstream_report.others_load = event.upstream_report.others_load
     hop.upstream_report.num_others = event.upstream_report.num_others
-    if world.nodes[hop.upper].tier == EDGE:
+    if sim.nodes[hop.upper].tier == EDGE:
         _copy_upstream_report(event.upstream_report, hop.upstream_report)
     # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when the ping was sent.
     if event.transfer != NONE:
-        on_ack(world, event.hop, event.transfer, event.at_s)
+        on_ack(sim, event.hop, event.transfer, event.at_s)
     elif event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
-        forget_transfers(world, event.hop, event.time_s)
+        forget_transfers(sim, event.hop, event.time_s)
 
 
 def copy_queue(source: QueueReport, target: QueueReport) -> None:

@@ -1,6 +1,6 @@
 """The device's observation of a request, in the compiled simulator. Live devices use runtime/core/device/observer.py.
 
-An observation is a list of numbers, `raw`. `World` is here the state of one environment (state.py). A hop is the link from a node to
+An observation is a list of numbers, `raw`. `SimState` is here the state of one environment (state.py). A hop is the link from a node to
 one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
 """
 
@@ -17,8 +17,8 @@ from drlctl.envs.simulation.compiled.state import (
     TRAINER,
     DeviceTrends,
     Hop,
+    SimState,
     SimulatedRequest,
-    World,
 )
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.peers import link_estimate
@@ -46,23 +46,23 @@ CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before
 """
 
 
-def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]) -> None:
+def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float]) -> None:
     """Write the observation of a request into `raw`, which is SIZE zeros."""
-    env = world.env
+    env = sim.env
     node = request.node
-    state = world.devices[node]
-    hop = world.hops[request.hop]
+    state = sim.devices[node]
+    hop = sim.hops[request.hop]
     raw[DEADLINE] = request.due_at_s - env.now_s
     raw[WAITED] = max(0.0, env.constants.deadline_s - raw[DEADLINE])
     raw[ARRIVAL_RATE] = state.arrivals_per_s
-    raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(world, request)
-    raw[DEVICE_OWN] = world.nodes[node].num_wanted
+    raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(sim, request)
+    raw[DEVICE_OWN] = sim.nodes[node].num_wanted
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
-    load, raw[UPLINK_BYTES], overdue_s = routing.describe_load(world, request.hop, request)
+    load, raw[UPLINK_BYTES], overdue_s = routing.describe_load(sim, request.hop, request)
     raw[WAN_BYTES] = load.wan_bytes
-    update_bytes = _count_update_bytes(world)
+    update_bytes = _count_update_bytes(sim)
     # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.
     raw[UPLINK_OVERDUE] = 0.0 if update_bytes else overdue_s
     # The order matters: trends and contention read earlier rows.
@@ -71,8 +71,8 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
     has_gap = state.trends.num_requests > 0 and request.gap_s < math.inf
     _observe_trends(state.trends, request.gap_s if has_gap else env.constants.deadline_s, raw)
     _observe_contention(hop, state.trends, raw)
-    _observe_machines(world, hop, raw)
-    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(hops.update_accounts(world, node))
+    _observe_machines(sim, hop, raw)
+    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(hops.update_accounts(sim, node))
     raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
     raw[OF_JOB] = workers.compute_steps_left_s(env)
     raw[OF_JOB + 1] = update_bytes
@@ -88,12 +88,12 @@ def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[
     raw[CONTENTION + len(jobs) + 1] = trends.num_requests
 
 
-def _observe_machines(world: World, uplink: Hop, raw: MutableSequence[float]) -> None:
-    own = world.nodes[uplink.lower]
+def _observe_machines(sim: SimState, uplink: Hop, raw: MutableSequence[float]) -> None:
+    own = sim.nodes[uplink.lower]
     reaches_edge = uplink.heartbeat.is_reachable
-    raw[MACHINES] = routing.get_time_factor(world, uplink) if reaches_edge else 1.0
+    raw[MACHINES] = routing.get_time_factor(sim, uplink) if reaches_edge else 1.0
     raw[MACHINES + 1] = own.time_factor
-    raw[MACHINES + 2] = world.nodes[uplink.upper].cores if reaches_edge else 0
+    raw[MACHINES + 2] = sim.nodes[uplink.upper].cores if reaches_edge else 0
     raw[MACHINES + 3] = own.cores
 
 
@@ -140,7 +140,7 @@ def _observe_servers(uplink: Hop, load: HopLoad, now_s: float, raw: MutableSeque
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 
 
-def _count_update_bytes(world: World) -> int:
+def _count_update_bytes(sim: SimState) -> int:
     """Bytes of the training job's update that are not acknowledged."""
-    place = hops.find_transfer(world, TRAINER, world.env.steps.transfer)
-    return 0 if place == NONE else world.env.steps.up_bytes
+    place = hops.find_transfer(sim, TRAINER, sim.env.steps.transfer)
+    return 0 if place == NONE else sim.env.steps.up_bytes

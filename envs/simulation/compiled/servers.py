@@ -18,120 +18,120 @@ from drlctl.envs.simulation.compiled.state import (
     REFUSAL,
     Hop,
     ScheduledEvent,
+    SimState,
     SimulatedAttempt,
     UpstreamReport,
-    World,
 )
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.core.peers import contention, link_estimate
 from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
 
 
-def on_work(world: World, event: ScheduledEvent) -> None:
+def on_work(sim: SimState, event: ScheduledEvent) -> None:
     """A request has arrived. The server holds a reference to it until it replies, or the sender cancels it."""
-    hop = world.hops[event.hop]
-    server = world.nodes[hop.upper]
-    sender = world.attempts[event.attempt]
-    use(world, event.request)
-    attempt = attempts.allocate(world, world.requests[event.request], hop.upper, sender.path, server.first_hop)
+    hop = sim.hops[event.hop]
+    server = sim.nodes[hop.upper]
+    sender = sim.attempts[event.attempt]
+    use(sim, event.request)
+    attempt = attempts.allocate(sim, sim.requests[event.request], hop.upper, sender.path, server.first_hop)
     attempt.downstream = sender.place
     sender.upstream = attempt.place
     attempt.due_at_s = event.time_s
     server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.due_at_s))
-    _note_arrival(world, hop, attempt)
+    _note_arrival(sim, hop, attempt)
     # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part of the other senders from both.
-    demand = world.demands[attempt.path]
+    demand = sim.demands[attempt.path]
     load_s = workers.estimate_slowdown(server, event.at_s) * server.time_factor * demand.reference_s[server.tier] / server.cores
     server.offered_s += load_s
     hop.counted_s += load_s
-    stay_s = workers.estimate_wait_s(world, hop.upper, math.inf) + load_s if load_s else 0.0
+    stay_s = workers.estimate_wait_s(sim, hop.upper, math.inf) + load_s if load_s else 0.0
     contention.add_job(server.jobs, stay_s, event.at_s)
     contention.add_job(hop.upstream_jobs, stay_s, event.at_s)
     attempt.estimate.remainder_s = 0.0
     if demand.top > server.tier:
-        estimator.update(world, attempt, estimator.NOTHING_AHEAD)
-    pipeline.start(world, attempt)
+        estimator.update(sim, attempt, estimator.NOTHING_AHEAD)
+    pipeline.start(sim, attempt)
 
 
-def _note_arrival(world: World, hop: Hop, attempt: SimulatedAttempt) -> None:
+def _note_arrival(sim: SimState, hop: Hop, attempt: SimulatedAttempt) -> None:
     """Keep the acknowledgement of a Work for the next receipt, whose receiver releases the request."""
-    use(world, attempt.request)
-    attempt.arrived_at_s = world.env.now_s
+    use(sim, attempt.request)
+    attempt.arrived_at_s = sim.env.now_s
     attempt.next_arrival = NONE
     if hop.first_arrival == NONE:
         hop.first_arrival = attempt.place
     else:
-        world.attempts[hop.last_arrival].next_arrival = attempt.place
+        sim.attempts[hop.last_arrival].next_arrival = attempt.place
     hop.last_arrival = attempt.place
 
 
-def on_background(world: World, edge: int) -> None:
+def on_background(sim: SimState, edge: int) -> None:
     """A request of another user has arrived at an edge."""
-    env = world.env
-    server = world.nodes[edge]
+    env = sim.env
+    server = sim.nodes[edge]
     env.next_background += 1
     work_s = env.constants.background_s * server.time_factor
     server.offered_s += workers.estimate_slowdown(server, env.now_s) * work_s / server.cores
-    workers.offer_job(world, edge, NONE, work_s, work_s, env.now_s + BACKGROUND_BUDGET_S, 0.0)
+    workers.offer_job(sim, edge, NONE, work_s, work_s, env.now_s + BACKGROUND_BUDGET_S, 0.0)
 
 
-def on_cancel(world: World, event: ScheduledEvent) -> None:
+def on_cancel(sim: SimState, event: ScheduledEvent) -> None:
     """The sender of a Work no longer waits for its reply."""
-    place = world.attempts[event.attempt].upstream
-    if place != NONE and pipeline.is_running(world.attempts[place]):
-        pipeline.cancel(world, world.attempts[place])
-        release(world, event.request)
+    place = sim.attempts[event.attempt].upstream
+    if place != NONE and pipeline.is_running(sim.attempts[place]):
+        pipeline.cancel(sim, sim.attempts[place])
+        release(sim, event.request)
 
 
-def expire(world: World, node: int) -> None:
+def expire(sim: SimState, node: int) -> None:
     """End the attempts of a server that have timed out."""
-    server = world.nodes[node]
+    server = sim.nodes[node]
     server.expires_at_s = math.inf
-    for place in range(world.env.num_attempts):
-        attempt = world.attempts[place]
+    for place in range(sim.env.num_attempts):
+        attempt = sim.attempts[place]
         if attempt.node != node or not pipeline.is_running(attempt):
             continue
-        if attempt.due_at_s <= world.env.now_s:
-            pipeline.cancel(world, attempt)
-            pipeline.end(world, attempt, REFUSAL)
+        if attempt.due_at_s <= sim.env.now_s:
+            pipeline.cancel(sim, attempt)
+            pipeline.end(sim, attempt, REFUSAL)
         else:
             server.expires_at_s = min(server.expires_at_s, attempt.due_at_s)
 
 
-def reply(world: World, attempt: SimulatedAttempt) -> None:
+def reply(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Tell the sender how an attempt has ended."""
-    _send_with_receipt(world, world.attempts[attempt.downstream].hop, attempt.end, attempt.request).attempt = attempt.downstream
-    release(world, attempt.request)
+    _send_with_receipt(sim, sim.attempts[attempt.downstream].hop, attempt.end, attempt.request).attempt = attempt.downstream
+    release(sim, attempt.request)
 
 
-def _send_with_receipt(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
-    hop = world.hops[index]
-    server = world.nodes[hop.upper]
-    message = hops.send_down(world, index, kind, request)
-    message.sent_at_s = world.env.now_s
+def _send_with_receipt(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
+    hop = sim.hops[index]
+    server = sim.nodes[hop.upper]
+    message = hops.send_down(sim, index, kind, request)
+    message.sent_at_s = sim.env.now_s
     message.first_arrival = hop.first_arrival
     hop.first_arrival = NONE
-    message.queue.backlog_s = workers.estimate_wait_s(world, hop.upper, math.inf)
+    message.queue.backlog_s = workers.estimate_wait_s(sim, hop.upper, math.inf)
     message.queue.num_waiting = server.num_waiting
-    message.queue.slowdown = workers.estimate_least_slowdown(server, world.env.now_s)
+    message.queue.slowdown = workers.estimate_least_slowdown(server, sim.env.now_s)
     return message
 
 
-def on_ping(world: World, event: ScheduledEvent) -> None:
+def on_ping(sim: SimState, event: ScheduledEvent) -> None:
     """Answer a ping or a probe."""
-    now_s = world.env.now_s
-    node = world.hops[event.hop].upper
-    server = world.nodes[node]
-    pong = _send_with_receipt(world, event.hop, PONG, NONE)
+    now_s = sim.env.now_s
+    node = sim.hops[event.hop].upper
+    server = sim.nodes[node]
+    pong = _send_with_receipt(sim, event.hop, PONG, NONE)
     pong.transfer = event.transfer
     pong.time_s = event.time_s  # when the ping was sent
     pong.was_alone = event.was_alone
-    hop = world.hops[event.hop]
+    hop = sim.hops[event.hop]
     pong.upstream_report.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
     pong.upstream_report.others_share = contention.compute_others_share(server.jobs, hop.upstream_jobs, now_s)
     hop.window = contention.count_node(server.downstream, hop.window, now_s)
     pong.upstream_report.num_others = contention.count_others(server.downstream)
-    if hop.lower >= len(world.devices):  # only a device gets the rest of the report
+    if hop.lower >= len(sim.devices):  # only a device gets the rest of the report
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT * hop.heartbeat.period_s:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
@@ -140,8 +140,8 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
         hop.counted_at_s = now_s
     pong.upstream_report.others_load = hop.others_load
     if server.tier == EDGE:
-        _report_upstream(world.hops[server.first_hop], now_s, pong.upstream_report)
-        pong.upstream_report.reaches_cloud &= world.env.constants.has_cloud
+        _report_upstream(sim.hops[server.first_hop], now_s, pong.upstream_report)
+        pong.upstream_report.reaches_cloud &= sim.env.constants.has_cloud
 
 
 def _report_upstream(wan: Hop, now_s: float, report: UpstreamReport) -> None:

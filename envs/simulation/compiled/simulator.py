@@ -142,7 +142,7 @@ class VectorSim:
 
     def list_accounts(self) -> list[Accounts]:
         """The accounts of all devices in all environments."""
-        return list(self._batch.worlds.devices["balance"].view(np.recarray).ravel())
+        return list(self._batch.sims.devices["balance"].view(np.recarray).ravel())
 
     @property
     def job(self) -> JobRun | None:

@@ -4,7 +4,7 @@ Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier,
 a node to one above. Hops are numbered in the order of their lower nodes, the home edge of a device first.
 Times are on the same virtual clock as in the event-driven simulator: an episode starts at `Environment.zero_s`.
 
-Start reading at `World`, which holds all records of one environment. Elsewhere, a world is a scenario with its profile.
+Start reading at `SimState`, which holds all records of one environment. Elsewhere, a simulation state is a scenario with its profile.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Demand:
     gets_file: Annotated[list[bool], 3]
     expected_bytes: Annotated[list[float], 2]
     size_key: Annotated[list[int], 2]
-    """For a compressed payload, its column in `World.size_errors`; else NONE."""
+    """For a compressed payload, its column in `SimState.size_errors`; else NONE."""
 
 
 @dataclass(slots=True)
@@ -115,7 +115,7 @@ class DrawnArrival:
 
 @dataclass(slots=True)
 class SimulatedRequest:
-    """A request, from its arrival until no node has it. Events and attempts refer to it by its `place` in `World.requests`."""
+    """A request, from its arrival until no node has it. Events and attempts refer to it by its `place` in `SimState.requests`."""
 
     place: int
     following: int
@@ -128,7 +128,7 @@ class SimulatedRequest:
     hop: int
     """Its device, and the first hop of the route that it was observed with."""
     arrival: int
-    """The request's index in `World.arrivals`."""
+    """The request's index in `SimState.arrivals`."""
     arrival_s: float
     gap_s: float
     """Time since the previous arrival on its device."""
@@ -236,7 +236,7 @@ class QueuedJob:
 
 @dataclass(slots=True)
 class NodeWorkers:
-    """The workers of a node. Its jobs are a ring in `World.jobs`: those that run are before `first`, and those that wait from there on."""
+    """The workers of a node. Its jobs are a ring in `SimState.jobs`: those that run are before `first`, and those that wait from there on."""
 
     tier: int
     first_hop: int
@@ -250,7 +250,7 @@ class NodeWorkers:
     downstream: NodeCount
     """The count of the downstream nodes that have recently sent a heartbeat."""
     first_step: int = 0
-    """Its index into `World.time_factors` at time 0."""
+    """Its index into `SimState.time_factors` at time 0."""
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
@@ -335,7 +335,7 @@ class ScheduledEvent:
 
 @dataclass(slots=True)
 class NumberedTransfer(Transfer):
-    """A payload in `World.transfers`."""
+    """A payload in `SimState.transfers`."""
 
     number: int = 0
     """For Work, its request's `arrival`. Other payloads count downwards from NONE."""
@@ -344,7 +344,7 @@ class NumberedTransfer(Transfer):
 
 @dataclass(slots=True)
 class Direction:
-    """One direction of a hop. Its rates are a part of `World.rates`."""
+    """One direction of a hop. Its rates are a part of `SimState.rates`."""
 
     line: Line
     trace: RateTrace
@@ -481,9 +481,9 @@ class Environment:
     num_scheduled: int = 0
     """All events so far, which gives each its `order`. `num_events` counts only those in the heap."""
     next_background: int = 0
-    """Index into `World.background_s`, where each episode ends with an infinite time."""
+    """Index into `SimState.background_s`, where each episode ends with an infinite time."""
     next_arrival: int = 0
-    """Index into `World.arrivals`, where each episode also ends with an infinite time."""
+    """Index into `SimState.arrivals`, where each episode also ends with an infinite time."""
 
     num_open: int = 0
     num_observed: int = 0
@@ -492,10 +492,10 @@ class Environment:
     first_ended: int = NONE
     first_free: int = NONE
     num_places: int = 0
-    """Places of `World.requests` that have been used."""
+    """Places of `SimState.requests` that have been used."""
     first_free_attempt: int = NONE
     num_attempts: int = 0
-    """The same for `World.attempts`."""
+    """The same for `SimState.attempts`."""
     settling: int = NONE
     """The node that has had an event, until it has done all that follows from it."""
     first_signal: int = NONE
@@ -507,7 +507,7 @@ class Environment:
     most_transfers: int = 0
 
 
-class World(NamedTuple):
+class SimState(NamedTuple):
     """One environment with its lists and tables."""
 
     env: Environment
@@ -536,8 +536,8 @@ class World(NamedTuple):
     """Those of the profile's `speed_trace`."""
 
 
-class Worlds(NamedTuple):
-    """The fields of World for N environments. The fields in STATE are arrays [N, ...]."""
+class SimStates(NamedTuple):
+    """The fields of Simulation state for N environments. The fields in STATE are arrays [N, ...]."""
 
     envs: Any
     devices: Any
@@ -564,16 +564,16 @@ class Turn(NamedTuple):
     num_decided: int
     """Number of decided requests in each environment, including this decision."""
     exit_paths: Any
-    """[N] the exit paths of the decisions, as indices into `Worlds.demands`."""
+    """[N] the exit paths of the decisions, as indices into `SimStates.demands`."""
     asked: Any
-    """[N] output: the observed requests, as indices into `Worlds.arrivals`."""
+    """[N] output: the observed requests, as indices into `SimStates.arrivals`."""
     at_s: Any
     """[N] output: the times of the observations, since the start of the episode."""
     observed: Any
     """[N, observation.SIZE] zeros, into which the loop writes the observations of the next requests."""
 
 
-STATE = Worlds._fields[: Worlds._fields.index("rates")]
+STATE = SimStates._fields[: SimStates._fields.index("rates")]
 
 
 @cache

@@ -52,14 +52,14 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
     # A site's report has the policy's gains after its plots.  It also shows the comparison in the simulator that was fitted to the site.
     gains = describe_gains(summary)
     blocks: list[Block] = []
-    if (path := RunFolder(folder.world).summary).exists():
-        world = load_summary(path)
-        gains += describe_gains(world)
+    if (path := RunFolder(folder.profiled).summary).exists():
+        profiled = load_summary(path)
+        gains += describe_gains(profiled)
         blocks = [
-            Text(["", _describe_episodes(world)]),
-            make_policies_grid(world, name="world"),
-            Text([write_headline(world)]),
-            *report_goals(world.goals),
+            Text(["", _describe_episodes(profiled)]),
+            make_policies_grid(profiled, name="profiled"),
+            Text([write_headline(profiled)]),
+            *report_goals(profiled.goals),
         ]
     opening, *results, files = report.sections
     return Report(report.title, [opening, Section("", [Text(gains, "list")]), *results, Section("On the recorded traffic", blocks), files])

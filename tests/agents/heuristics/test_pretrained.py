@@ -1,4 +1,4 @@
-"""Tests of the pretrained policy and of the random worlds in which it learns."""
+"""Tests of the pretrained policy and of the random scenarios in which it learns."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, pretrain
 from drlctl.experiments.pretraining.experience import vary_prices
-from drlctl.experiments.pretraining.worlds import BASE_MODELS, World, draw_worlds
+from drlctl.experiments.pretraining.scenarios import BASE_MODELS, DrawnScenario, draw_scenarios
 
 pytestmark = pytest.mark.slow
 
 
-def draw_first(count: int) -> list[World]:
+def draw_first(count: int) -> list[DrawnScenario]:
     profiles = [load_shipped_profile(name) for name in BASE_MODELS]
-    return list(itertools.islice(draw_worlds(profiles, first_seed=0), count))
+    return list(itertools.islice(draw_scenarios(profiles, first_seed=0), count))
 
 
-def test_worlds_depend_only_on_their_seed() -> None:
-    worlds = draw_first(3)
-    assert msgspec.json.encode(draw_first(3)) == msgspec.json.encode(worlds)
-    assert len({world.scenario.workload.deadline_s for world in worlds}) == 3
+def test_scenarios_depend_only_on_their_seed() -> None:
+    drawn_scenarios = draw_first(3)
+    assert msgspec.json.encode(draw_first(3)) == msgspec.json.encode(drawn_scenarios)
+    assert len({drawn.scenario.workload.deadline_s for drawn in drawn_scenarios}) == 3
 
 
 @pytest.mark.long
-def test_the_worlds_cover_all_actions_and_kinds_of_site() -> None:
+def test_the_scenarios_cover_all_actions_and_kinds_of_site() -> None:
     counts = Counter[str]()
     for scenario, profile, decisions in draw_first(150):
         has_variant = any(each.variant != profile.full_variant for each in decisions)
@@ -67,11 +67,11 @@ def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(log_price: 
     """The network prices the predicted cost, and the time on the edge. The fleet costs least at a log price of about 4."""
     settings = ["topology.num_devices=32", "workload.num_requests=16", "workload.rate_per_s=16", "workload.burst_rate_per_s=18"]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
-    world = World(scenario, profile, profile.list_tier_decisions("int8")[:2])
+    drawn = DrawnScenario(scenario, profile, profile.list_tier_decisions("int8")[:2])
     shape, arrays = price_first_feature(SHAPE)
     arrays["output_bias"][[CANDIDATE["extra_cost"], CANDIDATE["edge_s"]]] = 2.0, log_price
 
-    experience = vary_prices(world, ScoringNetwork(shape, arrays), np.random.default_rng(0))
+    experience = vary_prices(drawn, ScoringNetwork(shape, arrays), np.random.default_rng(0))
     assert experience is not None
     samples = experience.decisions
     assert (samples["weights"] * samples["candidates"][:, :, CANDIDATE["edge_s"]]).sum().sign() == sign

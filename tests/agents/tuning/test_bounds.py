@@ -12,16 +12,18 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import find_best_fixed, simulate_fixed_costs
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.errors import InvalidConfig
 
 pytestmark = pytest.mark.slow
 
 
-def _short(num_requests: int) -> Pair:
+def _short(num_requests: int) -> ProfiledScenario:
     scenario, profile = resolve("congested", None)
-    return Pair(msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=num_requests)), profile)
+    return ProfiledScenario(
+        msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=num_requests)), profile
+    )
 
 
 def test_a_single_request_gets_its_best_decision() -> None:

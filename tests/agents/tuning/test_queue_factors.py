@@ -12,18 +12,18 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors, extend_rule, simulate_mean_costs, tune_factors, tune_plain_rule
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario
 from tests.scorecard.episodes import EXACT, RESNET
 
 pytestmark = pytest.mark.slow
 
 
-def _congested(**changes: float) -> Pair:
+def _congested(**changes: float) -> ProfiledScenario:
     """100 requests, with changes of the topology."""
     scenario, profile = resolve("congested", None)
     topology, workload = replace(scenario.topology, **changes), replace(scenario.workload, num_requests=100)
-    return Pair(replace(scenario, topology=topology, workload=workload), profile)
+    return ProfiledScenario(replace(scenario, topology=topology, workload=workload), profile)
 
 
 def test_tuned_factors_cost_less_on_other_episodes() -> None:

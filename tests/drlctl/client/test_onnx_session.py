@@ -44,7 +44,7 @@ LOCAL_S = 10.0
 
 
 @dataclass
-class World:
+class Harness:
     """The session's clock, and the duration and decision of each request."""
 
     now_s: float = 0.0
@@ -58,8 +58,8 @@ class World:
 
 
 @pytest.fixture(autouse=True)
-def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    made = World()
+def harness(monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
+    made = Harness()
     run = onnxruntime.InferenceSession.run
 
     def run_slowly(*arguments: Any) -> Any:
@@ -106,7 +106,7 @@ Serve = Callable[[Path, dict[str, Any]], drlctl.InferenceSession]
 
 
 @pytest.fixture
-def serve(world: World, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Serve:
+def serve(harness: Harness, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Serve:
     """Makes a session whose advice was followed while it was running, and which has found the new site."""
 
     def start(file: Path, feed: dict[str, Any]) -> drlctl.InferenceSession:
@@ -118,9 +118,9 @@ def serve(world: World, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, capl
         assert done.returncode == 0, done.stderr
 
         directory = Path(json.loads(done.stdout)["directory"])
-        cloud = world.servers.enter_context(serving(node("cloud", directory)))
-        edge = world.servers.enter_context(serving(node("edge", directory, cloud.address)))
-        address = world.device.enter_context(serving(node("device", directory, edge.address))).address
+        cloud = harness.servers.enter_context(serving(node("cloud", directory)))
+        edge = harness.servers.enter_context(serving(node("edge", directory, cloud.address)))
+        address = harness.device.enter_context(serving(node("device", directory, edge.address))).address
         with Context() as context, Session(context, address) as device:
             wait_for_all_tiers(device)
         monkeypatch.setattr(submitter, "find_device", lambda: address)
@@ -152,10 +152,10 @@ def test_a_failed_capture_fails_no_call(file: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.live
-def test_the_model_is_looked_up_again_only_after_a_failure(session: Any, world: World) -> None:
-    world.now_s += 100
-    for decision, is_looked_up in ((world.decision, False), ("refused", True)):
-        world.decision = decision
+def test_the_model_is_looked_up_again_only_after_a_failure(session: Any, harness: Harness) -> None:
+    harness.now_s += 100
+    for decision, is_looked_up in ((harness.decision, False), ("refused", True)):
+        harness.decision = decision
         before_s = session._drlctl_offloader._looked_up_at_s
         for _ in range(3):
             call(session)
@@ -268,8 +268,8 @@ def test_only_the_requested_outputs_travel(session: Any, decision: str) -> None:
 
 
 @pytest.mark.live
-def test_only_valid_calls_of_the_same_model_are_offloaded(session: Any, file: Path, world: World) -> None:
-    world.decision = "fp32 x0 d0-e0"
+def test_only_valid_calls_of_the_same_model_are_offloaded(session: Any, file: Path, harness: Harness) -> None:
+    harness.decision = "fp32 x0 d0-e0"
     assert [call(session), call(session)] == ["application", "cloud"], "another tier is verified too"
     for names, change in ((None, {"x": IMAGE.astype(float)}), (None, {"x": IMAGE[0]}), (None, {"more": IMAGE}), (["other"], {})):
         with pytest.raises(InvalidArgument):
@@ -291,26 +291,28 @@ def test_a_pause_follows_the_loss_and_expires() -> None:
 
 
 @pytest.mark.live
-def test_a_stall_is_soon_forgotten_and_a_lost_site_changes_no_result(session: Any, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stall_is_soon_forgotten_and_a_lost_site_changes_no_result(
+    session: Any, harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(offloader, "LOOK_UP_EVERY_S", np.inf)
-    world.request_s = 1000.0
+    harness.request_s = 1000.0
     call(session)
-    world.request_s = 1.0
+    harness.request_s = 1.0
     assert [call(session), call(session)] == ["application", "edge"]  # the local call has taken 10 s
     with monkeypatch.context() as hung:
         hung.setattr(offloader, "PATIENCE", 0.0)
         hung.setattr(submitter.Submitter, "send", lambda *_: Future())
         assert call(session) == "application"
     assert call(session) == "edge"
-    for nodes in (world.servers, world.device):
+    for nodes in (harness.servers, harness.device):
         nodes.close()
         assert call(session) == "application"
 
 
 @pytest.mark.live
-def test_a_pause_corrects_a_local_time_that_was_too_low(session: Any, world: World) -> None:
+def test_a_pause_corrects_a_local_time_that_was_too_low(session: Any, harness: Harness) -> None:
     session._drlctl_offloader._local_s_per_value *= 0.6
-    world.request_s = 0.9 * LOCAL_S
+    harness.request_s = 0.9 * LOCAL_S
     places = [call(session) for _ in range(12)]
     assert places.count("application") == 1
 

@@ -12,7 +12,7 @@ from drlctl.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
 from drlctl.controller.supervisor import MAX_DEVICES
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
-from tests.drlctl.world import World, device_of, digest_of, released, rule_bundle, supervised
+from tests.drlctl.harness import Harness, device_of, digest_of, released, rule_bundle, supervised
 
 
 def report_of(name: str) -> DeviceReport:
@@ -72,17 +72,17 @@ def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate() -> Non
     present = digest_of(supervisor.loaded)
     numbers = itertools.count()
 
-    def connect(name: str, claimed: str) -> World:
-        world = device_of(supervisor, b"%d" % next(numbers), holder_of(name))
-        world.name = claimed
-        world.hidden_joules = lambda origin: 5.0 * ((origin.digest == present) == (name == "liar"))
-        return world
+    def connect(name: str, claimed: str) -> Harness:
+        harness = device_of(supervisor, b"%d" % next(numbers), holder_of(name))
+        harness.name = claimed
+        harness.hidden_joules = lambda origin: 5.0 * ((origin.digest == present) == (name == "liar"))
+        return harness
 
-    worlds = [*(connect("liar", claimed) for claimed in "abcab"), *(connect(name, "device") for name in "abc")]
+    harnesses = [*(connect("liar", claimed) for claimed in "abcab"), *(connect(name, "device") for name in "abc")]
     supervisor.offer(released(rule_bundle(made_at="2021")))
     while supervisor.view.candidate:
-        for world in worlds:
-            assert world.now_s < 200
-            world.run(0.25)
+        for harness in harnesses:
+            assert harness.now_s < 200
+            harness.run(0.25)
     assert "of 4 devices" in supervisor.view.news
     assert digest_of(supervisor.loaded) == present

@@ -22,7 +22,7 @@ from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, 
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
-from tests.drlctl.world import device_of, released, rule_bundle, supervised
+from tests.drlctl.harness import device_of, released, rule_bundle, supervised
 
 EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
 BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
@@ -43,10 +43,10 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
     hear(supervisor, range(270, 300), replace(BUSY, release=ReleaseView(error="the disk is full")), now_s)
     supervisor.read_node(Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s)
     for name, slowdown in (("slow", 10), ("slowest", 20)):
-        world = device_of(supervisor, name.encode())
-        world.name = name
-        world.slowdowns = {"uplink": slowdown}
-        world.run(6)
+        harness = device_of(supervisor, name.encode())
+        harness.name = name
+        harness.slowdowns = {"uplink": slowdown}
+        harness.run(6)
 
     screen = io.StringIO()
     print_status(build_status({"controller": add_devices(OWN, supervisor, now_s)}), screen)

@@ -25,8 +25,8 @@ from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.messages.health import Condition
 from drlctl.workflows.jobs.site_job import SiteJob
 from tests.drlctl.bundles import make_bundle
+from tests.drlctl.harness import device_of, released, rule_bundle, supervised, true_model
 from tests.drlctl.processes import page
-from tests.drlctl.world import device_of, released, rule_bundle, supervised, true_model
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
@@ -41,15 +41,15 @@ def browser() -> Iterator[Any]:
 
 
 def test_a_point_has_the_figures_of_its_step() -> None:
-    supervisor, world = supervised()
-    ended, now_s = world.run(0.25)[0], [100.0]
+    supervisor, harness = supervised()
+    ended, now_s = harness.run(0.25)[0], [100.0]
     history = supervisor.history = History(lambda: now_s[0])
     for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("late", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
         history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
     assert [request.ended.status for request in history.missed.list_entries()] == ["late", "deadline"]
     (device,) = supervisor.devices.values()
     for now_s[0] in (100.5, 101.5, 102.5):
-        supervisor.tick(world.now_s)
+        supervisor.tick(harness.now_s)
         device.report = replace(device.report, rate_per_s=7.0, nodes=device.report.nodes[:1])
     first, second = history.points
     assert (first.num_requests, first.num_labelled, first.num_wrong) == (3, 2, 1)
@@ -60,14 +60,14 @@ def test_a_point_has_the_figures_of_its_step() -> None:
 
 
 def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() -> None:
-    supervisor, world = supervised()
-    late = replace(world.run(0.25)[0], status="late")
+    supervisor, harness = supervised()
+    late = replace(harness.run(0.25)[0], status="late")
     (device,) = supervisor.devices.values()
     history = supervisor.history = History()
 
     def read(instance: str, totals: tuple[int, int] | None) -> tuple[int, int]:
         report = replace(device.report, ended=(late,), condition=Condition(instance))
-        supervisor.read(device.sender, replace(report, slo_totals=totals), world.now_s)
+        supervisor.read(device.sender, replace(report, slo_totals=totals), harness.now_s)
         return history.sum_attainment(since_s=0.0)
 
     assert read("first", (500, 500)) == (0, 1)
@@ -79,9 +79,9 @@ def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() 
 @pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1, 3])
 def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slowdown: float) -> None:
-    supervisor, world = supervised(max_drift=1.5)
-    world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
-    world.run(30)
+    supervisor, harness = supervised(max_drift=1.5)
+    harness.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
+    harness.run(30)
     explained = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)
     best = max(explained.candidates, key=lambda candidate: candidate.preference or 0)
     assert best.is_chosen
@@ -93,8 +93,8 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
 
 
 def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_price() -> None:
-    supervisor, world = supervised()
-    world.run(0.25)
+    supervisor, harness = supervised()
+    harness.run(0.25)
     request = supervisor.history.latest[-1]
     seen = replace(request.origin.observation, deadline_s=0.001, prices=(99.0, 0.0, 0.0))
     candidates = explain(request._replace(origin=replace(request.origin, observation=seen)), supervisor.loaded.policies).candidates
@@ -132,13 +132,15 @@ def test_every_address_of_the_page_needs_the_token(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
-    (supervisor, world), is_ready, errors, fetched = supervised(), [True], [], []
-    world.name = HOSTILE_NAME
+    (supervisor, harness), is_ready, errors, fetched = supervised(), [True], [], []
+    harness.name = HOSTILE_NAME
 
     def run(seconds: float) -> None:
-        world.run(seconds)
-        supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
-        supervisor.tick(world.now_s)
+        harness.run(seconds)
+        supervisor.devices[
+            Sender(b"first").device_id
+        ].heard_at_s = 1e12  # the harness's time is virtual, and the device must not seem silent
+        supervisor.tick(harness.now_s)
 
     with contextlib.closing(
         HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0], tmp_path))
@@ -156,11 +158,11 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         ended = supervisor.history.latest[-1].ended
         assert f"Completed in {ended.latency_s * 1e3:.0f} ms; its SLO was {ended.deadline_s * 1e3:.0f} ms" in tab.inner_text("#why")
 
-        world.slowdowns = {"uplink": 10}
+        harness.slowdowns = {"uplink": 10}
         run(4)
         tab.wait_for_selector("#state:text('Drift')")
         assert "320 kbit/s" in tab.inner_text(".link.warn")
-        tab.click(f"#requests button[value='{world.number}']")
+        tab.click(f"#requests button[value='{harness.number}']")
         tab.wait_for_selector("#why b:text('the queue-price heuristic (drift)')")
         assert "device" in tab.inner_text("#why .chosen")
         tab.wait_for_selector("#latency path[d^='M']", state="attached")
@@ -178,11 +180,11 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
             tab.set_viewport_size({"width": width, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= width
 
-        world.tiers = ("device", "edge")
+        harness.tiers = ("device", "edge")
         run(1)
         tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
         assert "unreachable" in tab.inner_text(".node.bad")
-        world.num_links = 1
+        harness.num_links = 1
         run(1)
         tab.wait_for_selector(".node.bad", state="detached")
         assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge"]
@@ -196,10 +198,10 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
 
 
 def test_a_devices_traffic_is_in_bytes_per_second() -> None:
-    supervisor, world = supervised()
-    ended = world.run(0.25)[0]
+    supervisor, harness = supervised()
+    ended = harness.run(0.25)[0]
     supervisor.history = History(lambda: 100.0)
     for link_bytes in ((3000, 0), (1000, 500)):
-        supervisor.history.add(world.name, replace(ended, link_bytes=link_bytes), 1.0)
+        supervisor.history.add(harness.name, replace(ended, link_bytes=link_bytes), 1.0)
     snapshot = take_snapshot(supervisor)
     assert snapshot.devices[0].sent_bytes_per_s == pytest.approx((4000 / RECENT_S, 500 / RECENT_S))

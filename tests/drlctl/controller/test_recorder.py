@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.controller.recorder import REQUESTS_NAME, Recorded, Recorder, read_by_device
+from tests.drlctl.harness import Harness, supervised
 from tests.drlctl.processes import until
-from tests.drlctl.world import World, supervised
 
 
 def read_recorded(folder: Path, number: int) -> list[Recorded]:
@@ -19,18 +19,18 @@ def read_recorded(folder: Path, number: int) -> list[Recorded]:
     return sorted(requests, key=lambda one: one.at_s)[-number:]
 
 
-def last_recorded(folder: Path, world: World, number: int) -> list[Recorded]:
-    """The world's last requests, with its virtual times."""
-    until(lambda: [each.ended.request_id for each in read_recorded(folder, 1)] == [world.number])
+def last_recorded(folder: Path, harness: Harness, number: int) -> list[Recorded]:
+    """The harness's last requests, with its virtual times."""
+    until(lambda: [each.ended.request_id for each in read_recorded(folder, 1)] == [harness.number])
     return [replace(each, at_s=each.ended.request_id / 20) for each in read_recorded(folder, number)]
 
 
 def record(folder: Path, number: int, **slowdowns: float) -> list[Recorded]:
     with contextlib.closing(Recorder(folder)) as writer:
-        world = supervised(recorder=writer)[1]
-        world.slowdowns = slowdowns
-        world.run(20)
-        return last_recorded(folder, world, number)
+        harness = supervised(recorder=writer)[1]
+        harness.slowdowns = slowdowns
+        harness.run(20)
+        return last_recorded(folder, harness, number)
 
 
 @pytest.mark.slow

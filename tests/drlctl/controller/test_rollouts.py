@@ -24,7 +24,7 @@ from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
 from drlctl.site.releases import ReleaseFolder, RolloutState
 from tests.drlctl.bundles import make_bundle
-from tests.drlctl.world import device_of, digest_of, released, rule_bundle, true_model
+from tests.drlctl.harness import device_of, digest_of, released, rule_bundle, true_model
 
 
 def version(name: str) -> LoadedRelease:
@@ -116,18 +116,18 @@ def test_a_canary_names_the_devices_whose_requests_it_waits_for() -> None:
 def test_a_canary_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
     old, new = version("old"), version("new")
     supervisor = started(old)
-    world = device_of(supervisor, b"first")
-    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
+    harness = device_of(supervisor, b"first")
+    harness.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
-    world.run(1)
+    harness.run(1)
     while supervisor.view.candidate:
-        assert world.now_s < 200
+        assert harness.now_s < 200
         state = msgspec.json.decode(msgspec.json.encode(supervisor.state(0)), type=RolloutState)
         supervisor = Supervisor(old, Metrics(lambda: True))
         supervisor.restore(state)
         supervisor.offer(new, state.mode, msgspec.json.decode(state.canary, type=CanaryState))
-        world.exchange = device_of(supervisor, b"first").exchange
-        world.run(2.5)
+        harness.exchange = device_of(supervisor, b"first").exchange
+        harness.run(2.5)
     assert f"is {result}" in supervisor.view.news
     assert supervisor.loaded is (new if result == "accepted" else old)
 
@@ -142,12 +142,12 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
 
     new = erring("new", 0.5)
     supervisor = started(erring("old", old_error))
-    world = device_of(supervisor, b"first")
-    world.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
+    harness = device_of(supervisor, b"first")
+    harness.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
     while supervisor.view.candidate:
-        assert world.now_s < 200
-        world.run(2.5)
+        assert harness.now_s < 200
+        harness.run(2.5)
     assert f"is {result}" in supervisor.view.news
 
 

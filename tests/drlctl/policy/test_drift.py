@@ -21,7 +21,7 @@ from drlctl.envs.cost.ranges import LinkRange
 from drlctl.policy.drift import DriftWatch, compare_link_times
 from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
 from drlctl.runtime.profiling.profile import Cores
-from tests.drlctl.world import World, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
+from tests.drlctl.harness import Harness, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -75,68 +75,68 @@ def test_on_the_direct_route_the_cloud_is_compared_with_the_edge_that_the_policy
 
 
 def test_small_and_short_changes_are_no_drift() -> None:
-    _, world = supervised()
-    world.slowdowns = {"edge": 1.5, "uplink": 1.5}
-    ended = world.run(5)
-    world.slowdowns = {"uplink": 10}
-    ended += world.run(1)
-    world.slowdowns = {}
-    assert {each.decided_by for each in ended + world.run(5)} == {"policy"}
+    _, harness = supervised()
+    harness.slowdowns = {"edge": 1.5, "uplink": 1.5}
+    ended = harness.run(5)
+    harness.slowdowns = {"uplink": 10}
+    ended += harness.run(1)
+    harness.slowdowns = {}
+    assert {each.decided_by for each in ended + harness.run(5)} == {"policy"}
 
 
 def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pytest.LogCaptureFixture) -> None:
-    supervisor, world = supervised()
+    supervisor, harness = supervised()
     other = device_of(supervisor, b"second")
     other.name = "other"
-    world.run(5)
-    world.slowdowns = {"uplink": 10}
-    world.run(3)
+    harness.run(5)
+    harness.slowdowns = {"uplink": 10}
+    harness.run(3)
     assert beyond(supervisor).keys() == {"uplink"}
     assert [record.details["part"] for record in caplog.records if record.msg == "drift begins"] == ["uplink"]
-    assert {each.decided_by for each in world.run(1)} == {"fallback"}
+    assert {each.decided_by for each in harness.run(1)} == {"fallback"}
     assert {each.decided_by for each in other.run(3)} == {"policy"}
     assert not beyond(supervisor, "other")
-    world.slowdowns = {}
-    assert world.run(3)[-1].decided_by == "policy"
-    supervisor.tick(world.now_s + SILENT_S + 1)
+    harness.slowdowns = {}
+    assert harness.run(3)[-1].decided_by == "policy"
+    supervisor.tick(harness.now_s + SILENT_S + 1)
     assert not supervisor.drift
 
 
-def after_varied_training() -> tuple[Supervisor, World]:
+def after_varied_training() -> tuple[Supervisor, Harness]:
     supervisor = Supervisor(released(rule_bundle(build_action_set_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
     return supervisor, device_of(supervisor, b"first")
 
 
 @pytest.mark.parametrize("slowdown", [0.01, 10, 1000])
 def test_after_varied_training_no_link_is_drift(slowdown: float) -> None:
-    _, world = after_varied_training()
-    ended = world.run(2)
-    world.slowdowns = {"uplink": slowdown}
-    assert {each.decided_by for each in ended + world.run(8)} == {"policy"}
+    _, harness = after_varied_training()
+    ended = harness.run(2)
+    harness.slowdowns = {"uplink": slowdown}
+    assert {each.decided_by for each in ended + harness.run(8)} == {"policy"}
 
 
 def test_far_more_requests_than_in_training_are_drift() -> None:
     """20 requests a second, where the heaviest bursts of the training had 5."""
     supervisor = Supervisor(released(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
-    world = device_of(supervisor, b"first")
-    assert world.run(6)[-1].decided_by == "fallback"
+    harness = device_of(supervisor, b"first")
+    assert harness.run(6)[-1].decided_by == "fallback"
     assert beyond(supervisor) == {"load": pytest.approx(0.25, rel=0.1)}
 
 
 def test_the_drift_of_a_lost_link_is_forgotten() -> None:
-    supervisor, world = supervised()
-    world.slowdowns = {"uplink": 10}
-    world.run(3)
+    supervisor, harness = supervised()
+    harness.slowdowns = {"uplink": 10}
+    harness.run(3)
     assert beyond(supervisor)
-    world.tiers = ("device",)
-    world.run(5)
+    harness.tiers = ("device",)
+    harness.run(5)
     assert not beyond(supervisor)
 
 
 def test_without_a_limit_drift_is_only_reported() -> None:
-    supervisor, world = supervised(1e9)
-    world.slowdowns = {"edge": 8}
-    assert {each.decided_by for each in world.run(5)} == {"policy"}
+    supervisor, harness = supervised(1e9)
+    harness.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in harness.run(5)} == {"policy"}
     assert {drift.part: drift.ratio for drift in supervisor.drift["device"]}["edge"] == pytest.approx(8)
 
 
@@ -144,35 +144,35 @@ def test_without_a_limit_drift_is_only_reported() -> None:
 @pytest.mark.parametrize(("slowdown", "recovery_s"), [(15, 10), (1000, 20)])
 def test_a_slow_edge_is_avoided_until_it_is_fast_again(slowdown: float, recovery_s: float) -> None:
     """At 1000 it never answers, so the device gets no times of it."""
-    supervisor, world = supervised()
-    assert share_on("edge", world.run(5)) == 1
-    world.slowdowns = {"edge": slowdown}
-    world.run(5)
-    later = world.run(10)
+    supervisor, harness = supervised()
+    assert share_on("edge", harness.run(5)) == 1
+    harness.slowdowns = {"edge": slowdown}
+    harness.run(5)
+    later = harness.run(10)
     assert "edge" in beyond(supervisor)
     assert share_on("edge", later) < 0.05
     assert sum(each.status != "ok" for each in later) <= (2 if slowdown == 1000 else 0)
-    world.slowdowns = {}
-    world.run(recovery_s)
+    harness.slowdowns = {}
+    harness.run(recovery_s)
     assert not beyond(supervisor)
-    assert share_on("edge", world.run(1)) == 1
+    assert share_on("edge", harness.run(1)) == 1
 
 
 def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
     """A bundle of an emulated scenario meets real machines."""
-    supervisor, world = supervised()
-    world.slowdowns = {"device": 0.02, "edge": 0.3, "uplink": 0.01}
-    assert share_on("edge", world.run(1)) == 1
-    world.run(15)
+    supervisor, harness = supervised()
+    harness.slowdowns = {"device": 0.02, "edge": 0.3, "uplink": 0.01}
+    assert share_on("edge", harness.run(1)) == 1
+    harness.run(15)
     assert beyond(supervisor)["device"] == pytest.approx(0.02)
-    assert share_on("device", world.run(5)) > 0.9
+    assert share_on("device", harness.run(5)) > 0.9
 
 
 def test_drift_is_reported_but_does_not_displace_a_rule() -> None:
     supervisor = Supervisor(released(rule_bundle(), policy_spec="greedy"), Metrics(lambda: True))
-    world = device_of(supervisor, b"first")
-    world.slowdowns = {"edge": 8}
-    assert {each.decided_by for each in world.run(5)} == {"policy"}
+    harness = device_of(supervisor, b"first")
+    harness.slowdowns = {"edge": 8}
+    assert {each.decided_by for each in harness.run(5)} == {"policy"}
     assert "edge" in beyond(supervisor)
 
 
@@ -194,8 +194,8 @@ ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.
 def test_no_report_breaks_the_controller_or_its_page(
     rate: float, delay_s: float, busy_s: float, deadline_s: float, count: int, status: str, is_known: bool
 ) -> None:
-    supervisor, world = supervised()
-    usual = world.run(0.25)[0]
+    supervisor, harness = supervised()
+    usual = harness.run(0.25)[0]
     decision = usual.decision if is_known else replace(usual.decision, exit=count, cuts=(count, count))
     ended = replace(usual, decision=decision, status=status, exit=count, latency_s=busy_s, deadline_s=deadline_s, busy_s=(busy_s,) * 3)
     link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)

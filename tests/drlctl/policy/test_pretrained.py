@@ -26,7 +26,7 @@ from drlctl.runtime.messages import Breakdown, DecisionOrigin, DeviceReport, Nod
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from tests.drlctl.world import released
+from tests.drlctl.harness import released
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest
 

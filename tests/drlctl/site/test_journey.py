@@ -103,8 +103,8 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     # Whether so short a training beats the pretrained policy depends on the measured speeds.  test_measured_site.py tests that comparison.
     monkeypatch.setattr("drlctl.workflows.training.site_offer.may_offer", lambda *_: True)
     run("train --site --model digits-cnn -n 512 --release --out own")
-    world = load_scenario(tmp_path / "own/scenario.toml")
-    assert (world.topology.num_devices, world.workload.deadline_s, world.objective.error) == (2, DEADLINE_S, 7)
+    profiled = load_scenario(tmp_path / "own/scenario.toml")
+    assert (profiled.topology.num_devices, profiled.workload.deadline_s, profiled.objective.error) == (2, DEADLINE_S, 7)
     releases = ReleaseFolder(site)
     assert releases.coming() == (2, "trial")
     assert releases.policy(releases.read(2).release, "digits-cnn").bundle.manifest == load_bundle(tmp_path / "own/bundle").manifest

@@ -18,7 +18,7 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import OwnerRules, build_owner_rules
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import load_shipped_profile, resolve
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.variation import draw_episode_scenario
@@ -38,12 +38,12 @@ DEGRADES = 'lossy.under_pressure=["all"]'
 
 
 @pytest.fixture(scope="module")
-def idle() -> Pair:
+def idle() -> ProfiledScenario:
     """`demo` with so much time that degradation is never necessary."""
     return resolve(load_scenario("demo", settings=["workload.num_requests=12", "workload.deadline_s=5"]), None)
 
 
-def observe(pair: Pair) -> Observation:
+def observe(pair: ProfiledScenario) -> Observation:
     """The first observation of an episode."""
     observation = EventSystem(*pair).reset(1).observation
     assert observation is not None
@@ -68,12 +68,12 @@ def test_exactly_the_decisions_that_the_predictor_forbids_are_replaced_by_allowe
     assert LossLevel.DEGRADED in {actions.loss_levels[index] for index in carried_out}
 
 
-def test_the_twin_keeps_the_placement_the_tau_and_the_route(idle: Pair) -> None:
+def test_the_twin_keeps_the_placement_the_tau_and_the_route(idle: ProfiledScenario) -> None:
     twin = build_owner_rules(*idle).enforce_one(observe(idle), replace(INT8, tau=5, route="edge"))
     assert twin == replace(FP32, tau=5, route="edge")
 
 
-def test_a_decision_outside_the_action_set_is_replaced_too(idle: Pair) -> None:
+def test_a_decision_outside_the_action_set_is_replaced_too(idle: ProfiledScenario) -> None:
     outside = replace(INT8, cuts=(4, 6))
     actions = build_action_set_costs(*idle)
     assert outside not in actions
@@ -82,20 +82,20 @@ def test_a_decision_outside_the_action_set_is_replaced_too(idle: Pair) -> None:
     assert (twin.variant, twin.exit) == ("fp32", outside.exit)
 
 
-def test_a_privacy_limit_moves_the_partition_point_no_further_than_needed(idle: Pair) -> None:
+def test_a_privacy_limit_moves_the_partition_point_no_further_than_needed(idle: ProfiledScenario) -> None:
     actions = build_cost_model(idle.profile, idle.scenario, [replace(FP32, cuts=(cut, 7)) for cut in (7, 5, 3, 2)])
     observation = replace(observe(idle), max_similarity=float(actions.known_similarity[2]))
     assert OwnerRules(actions).enforce_one(observation, FP32).cuts == (3, 7)
 
 
-def test_an_unreachable_tier_breaks_no_rule(idle: Pair) -> None:
+def test_an_unreachable_tier_breaks_no_rule(idle: ProfiledScenario) -> None:
     observation = observe(idle)
     device, edge, cloud = observation.nodes
     cut_off = replace(observation, nodes=(device, replace(edge, reachable=False), cloud))
     assert build_owner_rules(*idle).enforce_one(cut_off, FP32) == FP32
 
 
-def test_the_single_environment_carries_out_and_charges_the_twin(idle: Pair) -> None:
+def test_the_single_environment_carries_out_and_charges_the_twin(idle: ProfiledScenario) -> None:
     def take_first_step(decision: Decision) -> tuple[Any, ...]:
         env = make_sim(*idle)
         env.reset(seed=1)
@@ -109,7 +109,7 @@ def test_the_single_environment_carries_out_and_charges_the_twin(idle: Pair) -> 
 
 
 @pytest.mark.parametrize("event_driven", [False, True])
-def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: Pair, event_driven: bool) -> None:
+def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: ProfiledScenario, event_driven: bool) -> None:
     policies = {each.variant: [Static(each.variant, each)] for each in (INT8, FP32)}
     fallback = QueuePrice(build_action_set_costs(*idle))
     results = simulate(*idle, policies, [1], fallback, event_driven=event_driven).results
@@ -118,7 +118,7 @@ def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: Pair, even
     assert int8["cost_mean"] == fp32["cost_mean"]
 
 
-def test_records_and_tuning_have_the_twin(idle: Pair) -> None:
+def test_records_and_tuning_have_the_twin(idle: ProfiledScenario) -> None:
     policy = Static("int8", INT8)
     records = evaluate(idle.scenario, lambda: EventSystem(*idle), {"int8": policy}, [1], rules=build_owner_rules(*idle)).records
     for found in (records, drlctl.simulate(idle.scenario, lambda *_: policy, seed=1)):
@@ -128,7 +128,7 @@ def test_records_and_tuning_have_the_twin(idle: Pair) -> None:
     assert held_out.evaluate_policy(policy) == held_out.evaluate_policy(Static("fp32", FP32))
 
 
-def load_with_degradation(name: str) -> Pair:
+def load_with_degradation(name: str) -> ProfiledScenario:
     """A shipped scenario that degrades under pressure.  It has no job, real link or model that would need a live measurement."""
     scenario = load_scenario(name, settings=[DEGRADES, "workload.num_requests=150"])
     model = "grocery" if scenario.model == "grocery" else "digits-cnn"

@@ -19,7 +19,7 @@ from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
 
 OLD_RUN = Path(__file__).parents[1] / "old_run"
-"""A saved run on `worlds.toy_scenario`, with its summary."""
+"""A saved run on `profiled_scenarios.toy_scenario`, with its summary."""
 
 
 def test_every_field_has_its_metric() -> None:

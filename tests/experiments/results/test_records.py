@@ -16,7 +16,7 @@ import pytest
 from drlctl.experiments.results.records import Record, RecordWriter, read_records
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
-from tests.experiments.worlds import SPLIT
+from tests.experiments.scenarios import SPLIT
 
 
 def make_record(**changes: object) -> Record:

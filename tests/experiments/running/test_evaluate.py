@@ -24,7 +24,7 @@ from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from tests.envs.profiles import make_observation, make_profile, make_scenario
-from tests.experiments.worlds import (
+from tests.experiments.scenarios import (
     EDGE,
     EXIT_ENDS,
     NUM_EXAMPLES,

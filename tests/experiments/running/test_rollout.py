@@ -10,7 +10,7 @@ from drlctl.envs.system import SystemStep
 from drlctl.experiments.running.rollout import OnDevice, run_episode
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision
-from tests.experiments.worlds import DEVICE, EDGE, Breaking, Coin, Fixed, QueueSystem, ShortestQueue, Undecided, toy_scenario
+from tests.experiments.scenarios import DEVICE, EDGE, Breaking, Coin, Fixed, QueueSystem, ShortestQueue, Undecided, toy_scenario
 
 
 def test_every_request_has_one_outcome_and_one_choice() -> None:

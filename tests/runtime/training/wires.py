@@ -26,8 +26,8 @@ from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
+from tests.runtime.training.cluster import unwrap
 from tests.runtime.training.facts import add_facts, draw_first_weights
-from tests.runtime.training.world import unwrap
 
 SESSION = b"session"
 STRATEGIES = FEDNOVA, CYCLIC = tuple(f"{Path(__file__).parents[3]}/examples/own_strategy.py:{name}" for name in ("FedNova", "Cyclic"))

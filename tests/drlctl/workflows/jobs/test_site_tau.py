@@ -30,7 +30,7 @@ from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.site.releases import ReleaseFolder
-from drlctl.workflows.jobs.job_world import leave_out_slow_taus
+from drlctl.workflows.jobs.job_scenario import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, use_home

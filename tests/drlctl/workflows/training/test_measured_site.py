@@ -20,22 +20,22 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import edit_members
-from drlctl.workflows.profiles.recorded_world import Timeline
-from drlctl.workflows.training.measured_site import _choose_devices, fit_site_world, read_timelines
+from drlctl.workflows.profiles.recorded_scenario import Timeline
+from drlctl.workflows.training.measured_site import _choose_devices, fit_site_scenario, read_timelines
 from drlctl.workflows.training.site_offer import may_offer
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
-from tests.drlctl.workflows.profiles.test_recorded_world import requests_at
+from tests.drlctl.workflows.profiles.test_recorded_scenario import requests_at
 
 
 @pytest.mark.long
-def test_the_world_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
+def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
     prepare_site(tmp_path)
     publish(tmp_path, [digits_model], settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'])
     with pytest.raises(InvalidInput, match="no device can be measured"):
-        fit_site_world(tmp_path)
+        fit_site_scenario(tmp_path)
     with pytest.raises(InvalidInput, match="digits-cnn"):
-        fit_site_world(tmp_path, "digits")
+        fit_site_scenario(tmp_path, "digits")
 
     manifest = load_manifest(digits_model)
     with closing(Recorder(get_measured_dir(tmp_path))) as recorder, edit_members(tmp_path) as members:
@@ -47,7 +47,7 @@ def test_the_world_has_the_site_config_and_the_busy_members_and_shows_a_worse_po
             ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0))
             recorder.add([replace(request, device=name, observation=seen, ended=ended) for request in requests])
         until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 360)
-    found = fit_site_world(tmp_path, settings=["workload.deadline_s=0.9"])
+    found = fit_site_scenario(tmp_path, settings=["workload.deadline_s=0.9"])
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
     assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)

@@ -50,7 +50,7 @@ def changed(**places: object) -> Scenario:
     return scenario
 
 
-def worlds() -> dict[str, Scenario]:
+def profiled_scenarios() -> dict[str, Scenario]:
     """Scenarios that together use every branch of the simulator."""
     wild = CellularRate(median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.01)
     varying = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)

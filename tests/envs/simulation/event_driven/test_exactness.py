@@ -38,7 +38,7 @@ from tests.envs.profiles import (
     with_techniques,
 )
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
-from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, random_actions, worlds
+from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, profiled_scenarios, random_actions
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
 from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, run_episode, with_free_results, without_overheads
 
@@ -91,12 +91,18 @@ def long_except(names: Iterable[str], *short: str) -> list[object]:
 @pytest.mark.parametrize(
     "name",
     long_except(
-        worlds(), "links vary both ways", "few in flight", "overload", "several cores", "a radio that often sleeps", "outages and loss"
+        profiled_scenarios(),
+        "links vary both ways",
+        "few in flight",
+        "overload",
+        "several cores",
+        "a radio that often sleeps",
+        "outages and loss",
     ),
 )
 def test_it_is_exact(name: str) -> None:
     """Both simulators give the same results for any decisions and links."""
-    scenario = worlds()[name]
+    scenario = profiled_scenarios()[name]
     profile = make_profile(scenario)
     if not scenario.topology.uplink.emulated:  # `with_free_results` changes emulated links only
         profile = msgspec.structs.replace(profile, result_bytes=0)

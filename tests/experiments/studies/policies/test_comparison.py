@@ -13,7 +13,7 @@ from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import OnDevice
 from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
 from drlctl.runtime.errors import InvalidInput
-from tests.experiments.worlds import (
+from tests.experiments.scenarios import (
     EXIT_ENDS,
     NUM_EXAMPLES,
     Breaking,

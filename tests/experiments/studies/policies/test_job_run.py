@@ -37,7 +37,7 @@ from tests.agents.bundles import make_bundle
 from tests.envs.jobs import with_job
 from tests.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
 from tests.envs.simulation.compiled.test_job_view import BESIDE
-from tests.experiments.worlds import EDGE, Fixed, QueueSystem, toy_scenario
+from tests.experiments.scenarios import EDGE, Fixed, QueueSystem, toy_scenario
 
 SEEDS, NUM_REQUESTS, WORTH = (1001, 1002), 120, 3.0
 OWN, FAST, ADAPTIVE = "greedy", "greedy, tau 1", "greedy, adaptive tau"

@@ -15,7 +15,7 @@ from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import Results, join_trainings
 from drlctl.experiments.results.metrics import compute_accuracy
@@ -48,16 +48,18 @@ class OneByOne:
 
 
 @pytest.fixture(scope="module")
-def short() -> Pair:
+def short() -> ProfiledScenario:
     """`congested` with episodes of 60 requests, without the runtime's overheads, which the simulators place differently."""
     scenario, profile = resolve("congested", None)
     profile = msgspec.structs.replace(profile, overheads=Overheads())
-    return Pair(msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=60)), profile)
+    return ProfiledScenario(
+        msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=60)), profile
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["greedy", "cloud-only"])
-def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
+def test_both_simulators_give_the_same_table(short: ProfiledScenario, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
     policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), build_action_set_costs(*short))
     together, one_by_one = (simulate(*short, {name: [each]}, SEEDS, policy) for each in (policy, OneByOne(policy)))
@@ -103,7 +105,7 @@ def test_all_policies_run_in_the_same_simulator() -> None:
 
 
 @pytest.mark.slow
-def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_bound_follows_its_plan_in_both_simulators(short: ProfiledScenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if the compiled one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)
     scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
@@ -119,7 +121,7 @@ def trained(*costs: np.ndarray) -> Results:
     return join_trainings([Results(seeds=tuple(range(len(each))), columns=dict.fromkeys(names, each[None, :, None])) for each in costs])
 
 
-def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
+def test_trainings_are_one_row_with_a_longer_interval(short: ProfiledScenario) -> None:
     """The interval of a policy that was trained several times includes the differences between its trainings."""
     costs = np.random.default_rng(0).gamma(4, 0.25, size=100)
     results = {
@@ -146,7 +148,7 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event_driven", [False, True])
-def test_progress_names_a_policy_and_advances_while_it_runs(short: Pair, event_driven: bool) -> None:
+def test_progress_names_a_policy_and_advances_while_it_runs(short: ProfiledScenario, event_driven: bool) -> None:
     greedy = Greedy(build_action_set_costs(*short))
     steps = []
     simulate(*short, {"greedy": [greedy]}, SEEDS, greedy, event_driven=event_driven, progress=lambda *told: steps.append(told))
@@ -156,7 +158,7 @@ def test_progress_names_a_policy_and_advances_while_it_runs(short: Pair, event_d
     assert all(step.endswith("simulator: greedy") for step, _ in steps)
 
 
-def test_a_model_without_labels_has_no_accuracy(short: Pair) -> None:
+def test_a_model_without_labels_has_no_accuracy(short: ProfiledScenario) -> None:
     scenario, labelled = short
     all_correct = dict.fromkeys(("validation", "test"), (1.0,) * len(labelled.exit_ends))
     variants = {name: msgspec.structs.replace(info, accuracy=all_correct) for name, info in labelled.variants.items()}

@@ -20,7 +20,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
 from drlctl.runtime.storage.files import encode_json, write_json
 from tests.experiments.results.test_records import make_record
-from tests.experiments.worlds import DEVICE, EDGE, toy_scenario
+from tests.experiments.scenarios import DEVICE, EDGE, toy_scenario
 
 INFO = RunInfo(name="r", command="drlctl evaluate toy", seed=1, seeds=(1, 2, 3), created_at="2026-01-01T00:00:00+00:00", versions={})
 POLICY_KEYS = {

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.serving.sites.generator import BATCHING_GPU, SMALL_GPU
 from benchmarks.serving.sites.nodes import SiteNodes
-from benchmarks.serving.sites.physics import SiteWorld
+from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.spec import Disturbance, Hardware, SiteSpec
 from drlctl.runtime.core.queue.capacity import Capacity, _choose_max_batch
 from drlctl.runtime.core.queue.worker_pool import WorkerPool
@@ -20,9 +20,9 @@ from drlctl.runtime.messages import Speed
 
 
 def measure(site: SiteSpec) -> Capacity:
-    world = SiteWorld(site, seed=1)
-    nodes = SiteNodes(world)
-    world.run(nodes.submit)
+    physics = SitePhysics(site, seed=1)
+    nodes = SiteNodes(physics)
+    physics.run(nodes.submit)
     return nodes.hosts["edge"].machine.node.scheduler.capacities.find_first()
 
 

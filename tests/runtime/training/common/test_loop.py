@@ -14,7 +14,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate
 from drlctl.runtime.training.role_assignment import NAMES_BYTES, assign_roles
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import check_sizes, seal
-from tests.runtime.training.world import flat_world, job
+from tests.runtime.training.cluster import flat_cluster, job
 
 
 def record(number: int, names: tuple[str, ...] = ("a", "b"), accuracy: float | None = None) -> RoundRecord:
@@ -26,11 +26,11 @@ def record(number: int, names: tuple[str, ...] = ("a", "b"), accuracy: float | N
 
 def run_failing(kind: type, fails: list[bool], **changes: object) -> FitReport:
     """A job whose server fails in the tasks of this kind, as the list says."""
-    world = flat_world(job(**changes))
-    compute = world.nodes["cloud"].compute
-    world.nodes["cloud"].compute = lambda task: TrainingResult(error="full") if isinstance(task, kind) and fails.pop(0) else compute(task)
-    world.start()
-    return world.run()
+    cluster = flat_cluster(job(**changes))
+    compute = cluster.nodes["cloud"].compute
+    cluster.nodes["cloud"].compute = lambda task: TrainingResult(error="full") if isinstance(task, kind) and fails.pop(0) else compute(task)
+    cluster.start()
+    return cluster.run()
 
 
 def test_a_job_that_cannot_be_saved_finishes_and_says_so() -> None:
@@ -46,19 +46,19 @@ def test_failures_count_in_a_row() -> None:
 
 def test_time_between_two_starts_is_left_out(tmp_path: Path) -> None:
     for rounds in (1, 2):
-        world = flat_world(job(rounds=rounds, folder=str(tmp_path)))
-        world.now_s = 40.0 * rounds
-        world.start()
-        records = world.run().records
+        cluster = flat_cluster(job(rounds=rounds, folder=str(tmp_path)))
+        cluster.now_s = 40.0 * rounds
+        cluster.start()
+        records = cluster.run().records
     assert records[1].at_s == pytest.approx(2 * records[0].at_s)
 
 
 def test_a_job_that_has_spent_its_budget_stays_finished(tmp_path: Path) -> None:
     for has_trained in (True, False):
-        world = flat_world(job(rounds=99, tau=TauSpec(rule="adaptive", budget_s=1.0), folder=str(tmp_path)))
-        world.start()
-        report = world.run()
-        assert (report.phase, report.records[-1].tau_by, bool(world.trajectory)) == ("done", "adaptive", has_trained)
+        cluster = flat_cluster(job(rounds=99, tau=TauSpec(rule="adaptive", budget_s=1.0), folder=str(tmp_path)))
+        cluster.start()
+        report = cluster.run()
+        assert (report.phase, report.records[-1].tau_by, bool(cluster.trajectory)) == ("done", "adaptive", has_trained)
         assert report.round < 10
 
 
@@ -66,10 +66,10 @@ def test_a_job_that_has_spent_its_budget_stays_finished(tmp_path: Path) -> None:
 def test_reports_fit_into_a_header_and_together_tell_of_every_round(num_clients: int) -> None:
     """Regardless of the number of clients in each record."""
     names = tuple(f"device-{index}" for index in range(num_clients))
-    world = flat_world(job())
-    world.start("cloud")
-    world.run(until_s=1.0)
-    loop = world.nodes["cloud"].part.role
+    cluster = flat_cluster(job())
+    cluster.start("cloud")
+    cluster.run(until_s=1.0)
+    loop = cluster.nodes["cloud"].part.role
     loop.records = [record(number, names) for number in range(1, 121)]
     heard: list[int] = []
     while len(heard) < 120:

@@ -16,7 +16,7 @@ from drlctl.runtime.messages import DataSpec, Enrolment, FitReady, FitReport, Ta
 from drlctl.runtime.training import participant, session
 from drlctl.runtime.training.common.calls import STALLED
 from drlctl.runtime.training.federated.tasks import LocalSteps, StepsTaken
-from tests.runtime.training.world import Node, World, job
+from tests.runtime.training.cluster import Cluster, Node, job
 
 pytestmark = pytest.mark.slow
 
@@ -47,8 +47,8 @@ def run(
     """Run a job in which ODD needs `extra_s(finished rounds)` more than the others."""
     given = own_job(**changes)
     devices = edges or {f"device-{index}": "edge-0" for index in range(given.data.num_clients)}
-    world = World(given, {"cloud": "", **dict.fromkeys(devices.values(), "cloud"), **devices})
-    train = world._train
+    cluster = Cluster(given, {"cloud": "", **dict.fromkeys(devices.values(), "cloud"), **devices})
+    train = cluster._train
     free_at_s = 0.0
 
     def train_late(node: Node, task: TrainingTask) -> None:
@@ -57,16 +57,16 @@ def run(
             return train(node, task)
 
         if isinstance(task, LocalSteps):
-            free_at_s = max(free_at_s, world.now_s + extra_s(task.order.num_rounds))
+            free_at_s = max(free_at_s, cluster.now_s + extra_s(task.order.num_rounds))
         if isinstance(task, LocalSteps) and shows_progress:
             steps = StepsTaken(number=task.number, round=task.order.round, num_steps=0)
-            for at_s in np.arange(world.now_s, min(free_at_s, until_s), 5.0):
-                world.at(at_s, lambda: world.perform(node, node.part.on_done(steps, world.now_s)))
-        return world.at(max(free_at_s, world.now_s), lambda: train(node, task))
+            for at_s in np.arange(cluster.now_s, min(free_at_s, until_s), 5.0):
+                cluster.at(at_s, lambda: cluster.perform(node, node.part.on_done(steps, cluster.now_s)))
+        return cluster.at(max(free_at_s, cluster.now_s), lambda: train(node, task))
 
-    world._train = train_late
-    world.start()
-    return world.run(until_s)
+    cluster._train = train_late
+    cluster.start()
+    return cluster.run(until_s)
 
 
 def hang_after(num_rounds: int) -> Callable[[int], float]:

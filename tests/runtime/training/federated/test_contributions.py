@@ -19,17 +19,17 @@ from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.gossip.tasks import GossipDone
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.training.world import SIZE, flat_world, job
+from tests.runtime.training.cluster import SIZE, flat_cluster, job
 
 BAD = [math.nan, math.inf, -math.inf, -1.0, 1e300]
 
 
 def run_with(change: Callable[[Contribution], Contribution]) -> RoundRecord:
     """One round in which device-1 sends a changed contribution."""
-    world = flat_world(job(rounds=1))
-    world.spoil("device-1", change)
-    world.start()
-    return world.run(until_s=1.0).records[0]
+    cluster = flat_cluster(job(rounds=1))
+    cluster.spoil("device-1", change)
+    cluster.start()
+    return cluster.run(until_s=1.0).records[0]
 
 
 @pytest.mark.parametrize(
@@ -46,18 +46,18 @@ def test_an_update_that_measured_the_impossible_is_refused(name: str, value: flo
 @pytest.mark.parametrize("value", [1e-320, 1e15])
 @pytest.mark.parametrize("changes", [{"tau": TauSpec(rule="adaptive")}, {"architecture": "hierarchical", "edge_rounds": 2}])
 def test_an_extreme_measurement_of_the_slowest_client_does_not_end_the_job(name: str, value: float, changes: dict[str, object]) -> None:
-    world = flat_world(job(**changes))
-    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, metrics=sent.header.metrics | {name: value})))
-    world.start()
-    report = world.run(until_s=3.0)
+    cluster = flat_cluster(job(**changes))
+    cluster.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, metrics=sent.header.metrics | {name: value})))
+    cluster.start()
+    report = cluster.run(until_s=3.0)
     assert (report.phase, report.round) == ("done", 3)
 
 
 def test_an_edge_can_report_any_number_of_examples_that_its_devices_claim() -> None:
-    world = flat_world(job(architecture="hierarchical", max_claim=0))
-    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_examples=2**64 - 1)))
-    world.start()
-    assert world.run(until_s=3.0).phase == "done"
+    cluster = flat_cluster(job(architecture="hierarchical", max_claim=0))
+    cluster.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_examples=2**64 - 1)))
+    cluster.start()
+    assert cluster.run(until_s=3.0).phase == "done"
 
 
 def test_an_update_counts_for_the_client_that_was_called_whatever_its_header_says() -> None:
@@ -95,16 +95,16 @@ def test_the_counts_of_an_edge_must_match_its_scores(counts: list[object], is_ta
 
 def test_an_update_that_came_in_time_counts_although_it_is_decoded_after_the_deadline() -> None:
     """It arrives after 140 ms, and takes 1 ms to decode."""
-    world = flat_world(job(rounds=1, round_deadline_s=0.1405))
-    world.start()
-    assert world.run(until_s=1.0).records[0].clients == ("device-0", "device-1")
+    cluster = flat_cluster(job(rounds=1, round_deadline_s=0.1405))
+    cluster.start()
+    assert cluster.run(until_s=1.0).records[0].clients == ("device-0", "device-1")
 
 
 def test_an_update_for_an_earlier_round_is_refused_and_counted() -> None:
-    world = flat_world(job(rounds=2, round_deadline_s=1.0))
-    world.link_s = lambda source, *_: 1.2 if source == "device-1" and world.now_s > 0.1 else 0.01
-    world.start()
-    assert [(record.clients, record.refused) for record in world.run().records] == [(("device-0",), {}), (("device-0",), {"late": 1})]
+    cluster = flat_cluster(job(rounds=2, round_deadline_s=1.0))
+    cluster.link_s = lambda source, *_: 1.2 if source == "device-1" and cluster.now_s > 0.1 else 0.01
+    cluster.start()
+    assert [(record.clients, record.refused) for record in cluster.run().records] == [(("device-0",), {}), (("device-0",), {"late": 1})]
 
 
 @pytest.mark.parametrize("estimate", [(math.nan, 1.0), (1.0, math.inf), (-5.0, 1.0)])
@@ -119,10 +119,10 @@ def test_an_impossible_loss_surface_is_refused(estimate: tuple[float, float]) ->
 
 def test_a_client_without_examples_has_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """It could not send an update, and masks are scaled by numbers of examples."""
-    monkeypatch.setattr("tests.runtime.training.world.examples", lambda client: client)
-    world = flat_world(job())
-    world.start()
-    assert world.run().joined == ("device-1",)
+    monkeypatch.setattr("tests.runtime.training.cluster.examples", lambda client: client)
+    cluster = flat_cluster(job())
+    cluster.start()
+    assert cluster.run().joined == ("device-1",)
 
 
 @pytest.mark.slow
@@ -130,8 +130,8 @@ def test_a_client_without_examples_has_no_place(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("value", BAD)
 def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: float) -> None:
     """The job finishes with the other client, and its records can be written and read."""
-    world = flat_world(job(architecture=architecture, rounds=2, round_deadline_s=1.0))
-    node = world.nodes["device-1"]
+    cluster = flat_cluster(job(architecture=architecture, rounds=2, round_deadline_s=1.0))
+    node = cluster.nodes["device-1"]
     compute = node.compute
 
     def mad(task: TrainingTask) -> object:
@@ -139,8 +139,8 @@ def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: fl
         return msgspec.structs.replace(done, compute_s=value) if isinstance(done, LocalDone | GossipDone) else done
 
     node.compute = mad  # type: ignore[method-assign,assignment]
-    world.start()
-    report = world.run()
+    cluster.start()
+    report = cluster.run()
     assert (report.phase, [record.clients for record in report.records]) == ("done", 2 * [("device-0",)])
     assert msgspec.json.decode(msgspec.json.encode(report.records), type=tuple[RoundRecord, ...]) == report.records
     if architecture != "federated":
@@ -151,9 +151,9 @@ def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: fl
 @pytest.mark.parametrize("architecture", ["gossip", "local"])
 def test_a_job_without_a_server_fails_where_nobody_tells_numbers(architecture: str) -> None:
     """If all peers diverge, the job fails instead of running forever."""
-    world = flat_world(job(architecture=architecture, rounds=2, round_deadline_s=1.0))
+    cluster = flat_cluster(job(architecture=architecture, rounds=2, round_deadline_s=1.0))
     for name in ("device-0", "device-1"):
-        node = world.nodes[name]
+        node = cluster.nodes[name]
 
         def diverge(task: TrainingTask, compute: Callable[[TrainingTask], TrainingResult | None] = node.compute) -> TrainingResult | None:
             done = compute(task)
@@ -161,7 +161,7 @@ def test_a_job_without_a_server_fails_where_nobody_tells_numbers(architecture: s
             return msgspec.structs.replace(done, state=replace(done.state, vector=nan)) if isinstance(done, GossipDone) else done
 
         node.compute = diverge  # type: ignore[method-assign]
-    world.start()
-    report = world.run()
+    cluster.start()
+    report = cluster.run()
     assert (report.phase, report.records) == ("failed", ())
     assert "in round 1" in report.message

@@ -11,9 +11,9 @@ from drlctl.runtime.messages import Contribution, FitJob, UpdateHeader
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
 from drlctl.runtime.training.federated.tasks import Decode, Encode, LocalSteps
 from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, derive_codec_seed
+from tests.runtime.training.cluster import flat_cluster, job
 from tests.runtime.training.facts import make_prepare
 from tests.runtime.training.wires import make_job
-from tests.runtime.training.world import flat_world, job
 
 
 def read(exchange: UpdateCodec, written: EncodedUpdate) -> np.ndarray:
@@ -38,20 +38,20 @@ def test_the_error_of_an_update_that_stayed_is_not_remembered() -> None:
 @pytest.mark.parametrize(("name", "upstream"), [("device-0", "edge-0"), ("edge-0", "cloud")])
 def test_a_node_says_which_update_left(name: str, upstream: str) -> None:
     """The upstream node is unreachable when the second update is ready."""
-    world = flat_world(job(architecture="hierarchical", compressor="topk1+ef", rounds=4, round_deadline_s=1.0))
-    node, seen = world.nodes[name], []
+    cluster = flat_cluster(job(architecture="hierarchical", compressor="topk1+ef", rounds=4, round_deadline_s=1.0))
+    node, seen = cluster.nodes[name], []
     compute = node.compute
 
     def watch(task: object) -> object:
         if isinstance(task, LocalSteps | Encode):
             seen.append((getattr(task, "order", task).round, task.sent_round))
-            world.nodes[upstream].alive = len(seen) != 2
-            world.at(world.now_s, lambda: setattr(world.nodes[upstream], "alive", True))
+            cluster.nodes[upstream].alive = len(seen) != 2
+            cluster.at(cluster.now_s, lambda: setattr(cluster.nodes[upstream], "alive", True))
         return compute(task)
 
     node.compute = watch
-    world.start()
-    world.run()
+    cluster.start()
+    cluster.run()
     rounds, sent = zip(*seen, strict=True)
     assert sent[:4] == (-1, rounds[0], -1, rounds[2])
 

@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.messages import JobView, Message, Round, TauSpec
 from drlctl.runtime.training.federated.job_view import TAU_VALID_S, ClientJobView
 from drlctl.runtime.training.federated.tasks import StepsTaken
-from tests.runtime.training.world import STEP_S, flat_world, job
+from tests.runtime.training.cluster import STEP_S, flat_cluster, job
 
 FIRST = Round(round=1, tau=4, num_rounds=0, loss=2.0)
 SECOND = msgspec.structs.replace(FIRST, round=2, tau=8, num_rounds=1, loss=1.5, drift=0.3)
@@ -61,28 +61,28 @@ def test_without_a_loss_nothing_is_seen() -> None:
 @pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
 def test_news_travel_with_the_rounds(architecture: str) -> None:
     """Each device sees the number of finished rounds, its tau, and the loss of its weights."""
-    world = flat_world(job(architecture=architecture, tau=TauSpec(rule="decided", tau=2), rounds=3))
+    cluster = flat_cluster(job(architecture=architecture, tau=TauSpec(rule="decided", tau=2), rounds=3))
     seen: list[JobView | None] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
         if isinstance(message, Round) and target == "device-1":
-            world.at(world.now_s + STEP_S, lambda: seen.append(world.nodes[target].part.view(world.now_s)))
+            cluster.at(cluster.now_s + STEP_S, lambda: seen.append(cluster.nodes[target].part.view(cluster.now_s)))
         return False
 
-    world.lose = watch
-    world.start()
-    losses = [0.5, *(record.test_loss for record in world.run().records)]
+    cluster.lose = watch
+    cluster.start()
+    losses = [0.5, *(record.test_loss for record in cluster.run().records)]
     views = [view for view in seen if view is not None]
     assert [(view.num_rounds, view.tau) for view in views] == [(0, 2), (1, 2), (2, 2)]
     assert [view.loss for view in views] == losses[:3]
     assert [view.loss_drop for view in views] == pytest.approx([0.0, 0.5 - losses[1], losses[1] - losses[2]])  # type: ignore[operator]
     assert all(view.since_s == pytest.approx(STEP_S) for view in views)
-    assert world.nodes["cloud"].part.view(world.now_s) is None  # no client, nothing beside
+    assert cluster.nodes["cloud"].part.view(cluster.now_s) is None  # no client, nothing beside
 
 
 def test_where_no_tau_is_decided_the_loss_is_of_the_round_before() -> None:
     """Rounds then begin before the evaluation of their weights."""
-    world = flat_world(job(tau=TauSpec(tau=2), rounds=3))
+    cluster = flat_cluster(job(tau=TauSpec(tau=2), rounds=3))
     told: list[float | None] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -90,19 +90,19 @@ def test_where_no_tau_is_decided_the_loss_is_of_the_round_before() -> None:
             told.append(message.loss)
         return False
 
-    world.lose = watch
-    world.start()
-    first = world.run().records[0].test_loss
+    cluster.lose = watch
+    cluster.start()
+    first = cluster.run().records[0].test_loss
     assert told == [0.5, 0.5, first]
 
 
 def test_news_of_steps_reach_the_client() -> None:
     """The view counts steps of its own job."""
-    world = flat_world(job(tau=TauSpec(tau=50), rounds=1))
-    world.start()
+    cluster = flat_cluster(job(tau=TauSpec(tau=50), rounds=1))
+    cluster.start()
     number = 1  # of the first attempt
-    world.run(until_s=2.0)
-    part = world.nodes["device-0"].part
+    cluster.run(until_s=2.0)
+    part = cluster.nodes["device-0"].part
     (task,) = part._node.results
     part.on_done(StepsTaken(number=task, round=number, num_steps=17), 2.0)
     part.on_done(StepsTaken(number=task + 1, round=number, num_steps=30), 2.0)
@@ -113,8 +113,8 @@ def test_news_of_steps_reach_the_client() -> None:
 
 def test_a_loss_that_is_not_finite_is_not_told() -> None:
     """Clients keep the last finite loss."""
-    world = flat_world(job(rounds=3))
-    world.test_loss = lambda weights: math.nan if world.trajectory else 1.0
+    cluster = flat_cluster(job(rounds=3))
+    cluster.test_loss = lambda weights: math.nan if cluster.trajectory else 1.0
     seen: list[float | None] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -122,7 +122,7 @@ def test_a_loss_that_is_not_finite_is_not_told() -> None:
             seen.append(message.loss)
         return False
 
-    world.lose = watch
-    world.start()
-    assert world.run().phase == "done"
+    cluster.lose = watch
+    cluster.start()
+    assert cluster.run().phase == "done"
     assert seen == [1.0, 1.0, 1.0]

@@ -36,7 +36,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Local
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import seal
-from tests.runtime.training.world import SESSION, STEP_S, World, examples, flat_world, job, loss_on_test_split, optimum
+from tests.runtime.training.cluster import SESSION, STEP_S, Cluster, examples, flat_cluster, job, loss_on_test_split, optimum
 
 EVERYBODY = PrivacyConfig(max_norm=0.1, noise_multiplier=1.0, sampling_fraction=1.0)
 
@@ -55,11 +55,11 @@ def fedavg_by_hand(num_rounds: int, tau: int, clients: int, rate: float = 0.5) -
 @pytest.mark.parametrize("tau", [1, 4])
 def test_federated_rounds_are_fedavg_by_hand(tau: int) -> None:
     """The weights of every round match, and each round has a record."""
-    world = flat_world(job(tau=TauSpec(tau=tau), rounds=4))
-    world.start()
-    report = world.run()
+    cluster = flat_cluster(job(tau=TauSpec(tau=tau), rounds=4))
+    cluster.start()
+    report = cluster.run()
     assert report.phase == "done"
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], fedavg_by_hand(4, tau, 2), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], fedavg_by_hand(4, tau, 2), rtol=1e-5, atol=1e-6)
     assert [record.round for record in report.records] == [1, 2, 3, 4]
     for record in report.records:
         assert record.clients == ("device-0", "device-1")
@@ -67,28 +67,28 @@ def test_federated_rounds_are_fedavg_by_hand(tau: int) -> None:
         assert record.compute_s == pytest.approx(tau * STEP_S)
         assert record.transfer_s == pytest.approx(4 * 0.01, abs=1e-6)  # down and up over two links
         assert record.up_bytes[0] == record.up_bytes[1] > 2 * 12
-        assert record.device_joules == pytest.approx(2 * tau * STEP_S)  # the world's joules are seconds
+        assert record.device_joules == pytest.approx(2 * tau * STEP_S)  # the cluster's joules are seconds
 
 
 def test_one_client_and_one_step_are_plain_descent() -> None:
     """w <- w - lr grad, step by step."""
-    world = flat_world(job(data=msgspec.structs.replace(job().data, num_clients=1), rounds=5))
-    world.start()
-    world.run()
+    cluster = flat_cluster(job(data=msgspec.structs.replace(job().data, num_clients=1), rounds=5))
+    cluster.start()
+    cluster.run()
     weights, expected = np.zeros(3), []
     for _ in range(5):
         weights = weights - 0.5 * (weights - optimum(0))
         expected.append(weights)
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], expected, rtol=1e-6)
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], expected, rtol=1e-6)
 
 
 def test_hierarchical_rounds_are_hierfavg_by_hand() -> None:
     """Two edges with two devices each, and two edge rounds per cloud round."""
     given = job(architecture="hierarchical", edge_rounds=2, rounds=2, data=msgspec.structs.replace(job().data, num_clients=4))
     downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
-    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
-    world.start()
-    report = world.run()
+    cluster = Cluster(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
+    cluster.start()
+    report = cluster.run()
     assert report.phase == "done"
     weights = np.zeros(3)
     for _ in range(2):
@@ -99,7 +99,7 @@ def test_hierarchical_rounds_are_hierfavg_by_hand() -> None:
                 edge = share / share.sum() @ np.stack([optimum(client) + 0.5 * (edge - optimum(client)) for client in members])
             edges.append((share.sum(), edge))
         weights = sum(size * edge for size, edge in edges) / sum(size for size, _ in edges)
-    np.testing.assert_allclose([kept for name, kept in world.trajectory if name == "cloud"][-1], weights, rtol=1e-5)
+    np.testing.assert_allclose([kept for name, kept in cluster.trajectory if name == "cloud"][-1], weights, rtol=1e-5)
     record = report.records[-1]
     assert record.clients == ("edge-0", "edge-1")
     assert record.up_bytes[0] > 1.8 * record.up_bytes[1] > 0  # four devices twice, against two edges once
@@ -111,10 +111,10 @@ def test_a_silent_device_does_not_cost_its_edge_the_round() -> None:
         architecture="hierarchical", edge_rounds=2, rounds=3, round_deadline_s=6.0, data=msgspec.structs.replace(job().data, num_clients=4)
     )
     downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
-    world = World(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
-    world.lose = lambda source, target, message: isinstance(message, Contribution) and source == "device-0"
-    world.start()
-    report = world.run()
+    cluster = Cluster(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
+    cluster.lose = lambda source, target, message: isinstance(message, Contribution) and source == "device-0"
+    cluster.start()
+    report = cluster.run()
     assert report.phase == "done"
     assert [record.clients for record in report.records] == 3 * [("edge-0", "edge-1")]
     assert all(record.at_s < 6.0 * record.round for record in report.records)
@@ -122,17 +122,17 @@ def test_a_silent_device_does_not_cost_its_edge_the_round() -> None:
 
 def test_an_edge_without_a_quorum_waits_for_the_next_join() -> None:
     """It has no tick that stays due, which would keep the node's loop busy. It joins the cloud when its other device comes."""
-    world = flat_world(job(architecture="hierarchical", quorum_fraction=1.0))
-    world.start("cloud", "edge-0", "device-0")
-    world.run(until_s=2.5)
-    assert world.nodes["edge-0"].part.next_tick_at_s > world.now_s
-    world.start("device-1")
-    assert world.run().phase == "done"
+    cluster = flat_cluster(job(architecture="hierarchical", quorum_fraction=1.0))
+    cluster.start("cloud", "edge-0", "device-0")
+    cluster.run(until_s=2.5)
+    assert cluster.nodes["edge-0"].part.next_tick_at_s > cluster.now_s
+    cluster.start("device-1")
+    assert cluster.run().phase == "done"
 
 
 def test_a_client_stops_when_nobody_waits_for_it_any_more() -> None:
     """Ten steps of 0.1 s do not fit into a round of 0.5 s, so the client cancels them."""
-    world = flat_world(job(tau=TauSpec(tau=10), round_deadline_s=0.5, max_failed_rounds=1))
+    cluster = flat_cluster(job(tau=TauSpec(tau=10), round_deadline_s=0.5, max_failed_rounds=1))
     sent: list[Message] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -140,17 +140,17 @@ def test_a_client_stops_when_nobody_waits_for_it_any_more() -> None:
             sent.append(message)
         return False
 
-    world.lose = watch
-    world.start()
-    assert world.run().phase == "failed"
+    cluster.lose = watch
+    cluster.start()
+    assert cluster.run().phase == "failed"
     assert sent == []
-    assert all(world.nodes[name].cancelled for name in ("device-0", "device-1"))
+    assert all(cluster.nodes[name].cancelled for name in ("device-0", "device-1"))
 
 
 @pytest.mark.parametrize("on_its_way", [False, True])
 def test_an_update_that_an_edge_took_with_it_is_sent_again(on_its_way: bool) -> None:
     """The edge dies before or after it receives the updates, and restarts. No round has to wait for its deadline."""
-    world = flat_world(job(rounds=3, round_deadline_s=50.0))
+    cluster = flat_cluster(job(rounds=3, round_deadline_s=50.0))
     lost: list[Message] = []
 
     def lose(source: str, target: str, message: Message) -> bool:
@@ -159,26 +159,26 @@ def test_an_update_that_an_edge_took_with_it_is_sent_again(on_its_way: bool) -> 
             return True
         return False
 
-    world.lose = lose
-    world.start()
+    cluster.lose = lose
+    cluster.start()
     if not on_its_way:
-        world.at(0.1, lambda: world.kill("edge-0"))
-        world.at(0.4, lambda: world.restart("edge-0"))
-        world.at(0.5, lambda: world.start("edge-0"))
-    report = world.run(until_s=40.0)
+        cluster.at(0.1, lambda: cluster.kill("edge-0"))
+        cluster.at(0.4, lambda: cluster.restart("edge-0"))
+        cluster.at(0.5, lambda: cluster.start("edge-0"))
+    report = cluster.run(until_s=40.0)
     assert report.phase == "done"
     assert all(record.clients == ("device-0", "device-1") for record in report.records)
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], fedavg_by_hand(3, 1, 2), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], fedavg_by_hand(3, 1, 2), rtol=1e-5, atol=1e-6)
 
 
 def test_a_dead_client_is_left_out_and_may_come_back() -> None:
     """Records list it as missing until it has restarted and has its role again."""
-    world = flat_world(job(rounds=6, round_deadline_s=1.0))
-    world.start()
-    world.at(0.3, lambda: world.kill("device-1"))
-    world.at(2.5, lambda: world.restart("device-1"))
-    world.at(2.6, lambda: world.start("device-1"))
-    report = world.run()
+    cluster = flat_cluster(job(rounds=6, round_deadline_s=1.0))
+    cluster.start()
+    cluster.at(0.3, lambda: cluster.kill("device-1"))
+    cluster.at(2.5, lambda: cluster.restart("device-1"))
+    cluster.at(2.6, lambda: cluster.start("device-1"))
+    report = cluster.run()
     assert report.phase == "done"
     took_part = ["device-1" in record.clients for record in report.records]
     assert took_part[0]
@@ -189,25 +189,25 @@ def test_a_dead_client_is_left_out_and_may_come_back() -> None:
 
 def test_a_round_without_a_quorum_is_tried_again_and_then_the_job_fails() -> None:
     """Too few updates are never aggregated, and the report has the reason."""
-    world = flat_world(job(quorum_fraction=1.0, round_deadline_s=1.0, max_failed_rounds=2))
-    world.start()
-    world.at(0.01, lambda: None)
-    world.lose = lambda source, target, message: isinstance(message, Contribution) and message.header.client == "device-1"
-    report = world.run()
+    cluster = flat_cluster(job(quorum_fraction=1.0, round_deadline_s=1.0, max_failed_rounds=2))
+    cluster.start()
+    cluster.at(0.01, lambda: None)
+    cluster.lose = lambda source, target, message: isinstance(message, Contribution) and message.header.client == "device-1"
+    report = cluster.run()
     assert (report.phase, report.round) == ("failed", 0)
     assert "no quorum" in report.message
-    assert world.trajectory == []
+    assert cluster.trajectory == []
 
 
 def test_nobody_waits_forever_for_those_who_never_join() -> None:
     """At the deadline the job begins with a quorum. Without one it fails and lists the joined clients."""
-    world = flat_world(job(rounds=1))
-    world.lose = lambda source, target, message: isinstance(message, Join) and message.client == "device-1"
-    world.start()
-    report = world.run()
+    cluster = flat_cluster(job(rounds=1))
+    cluster.lose = lambda source, target, message: isinstance(message, Join) and message.client == "device-1"
+    cluster.start()
+    report = cluster.run()
     assert (report.phase, report.records[0].clients) == ("done", ("device-0",))
-    alone = flat_world(job(quorum_fraction=1.0))
-    alone.lose = world.lose
+    alone = flat_cluster(job(quorum_fraction=1.0))
+    alone.lose = cluster.lose
     alone.start()
     report = alone.run()
     assert report.phase == "failed"
@@ -217,15 +217,15 @@ def test_nobody_waits_forever_for_those_who_never_join() -> None:
 def test_a_root_goes_on_from_its_last_round(tmp_path: Path) -> None:
     """After a restart the server has the same records and weights, and ends with the same result as without it."""
     given = job(rounds=6, folder=str(tmp_path))
-    world = flat_world(given)
-    world.start()
-    world.at(0.7, lambda: world.kill("cloud"))
-    world.at(1.0, lambda: world.restart("cloud"))
-    world.at(1.1, lambda: world.start("cloud"))
-    report = world.run(until_s=300.0)
+    cluster = flat_cluster(given)
+    cluster.start()
+    cluster.at(0.7, lambda: cluster.kill("cloud"))
+    cluster.at(1.0, lambda: cluster.restart("cloud"))
+    cluster.at(1.1, lambda: cluster.start("cloud"))
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert [record.round for record in report.records] == [1, 2, 3, 4, 5, 6]
-    np.testing.assert_allclose(world.trajectory[-1][1], fedavg_by_hand(6, 1, 2)[-1], rtol=1e-5)
+    np.testing.assert_allclose(cluster.trajectory[-1][1], fedavg_by_hand(6, 1, 2)[-1], rtol=1e-5)
 
 
 @pytest.mark.slow
@@ -234,37 +234,37 @@ def test_the_seed_says_who_is_drawn(began_s: float, tmp_path: Path) -> None:
     """The sample does not depend on the host's clock or on restarts, but a repeated round draws other clients."""
     given = job(data=msgspec.structs.replace(job().data, num_clients=6), rounds=8, sample_fraction=0.5)
 
-    def drawn(world: World) -> list[tuple[str, ...]]:
-        world.start()
-        return [record.clients for record in world.run(until_s=world.now_s + 100.0).records]
+    def drawn(cluster: Cluster) -> list[tuple[str, ...]]:
+        cluster.start()
+        return [record.clients for record in cluster.run(until_s=cluster.now_s + 100.0).records]
 
-    expected = drawn(flat_world(given))
+    expected = drawn(flat_cluster(given))
     assert len(set(expected)) > 1
-    later = flat_world(given)
+    later = flat_cluster(given)
     later.now_s = began_s
     assert drawn(later) == expected
-    killed = flat_world(msgspec.structs.replace(given, folder=str(tmp_path)))
+    killed = flat_cluster(msgspec.structs.replace(given, folder=str(tmp_path)))
     for at_s, what in ((0.5, killed.kill), (0.6, killed.restart), (0.6, killed.start)):
         killed.at(at_s, lambda what=what: what("cloud"))
     assert drawn(killed) == expected
-    assert drawn(flat_world(msgspec.structs.replace(given, seed=1))) != expected
+    assert drawn(flat_cluster(msgspec.structs.replace(given, seed=1))) != expected
 
 
 def test_a_round_that_failed_is_tried_with_others() -> None:
     """Two of four clients are sampled and one never answers. Repeated rounds also draw samples without it."""
     given = job(data=msgspec.structs.replace(job().data, num_clients=4), rounds=5, sample_fraction=0.5, quorum_fraction=1.0)
-    world = flat_world(msgspec.structs.replace(given, max_failed_rounds=20))
-    world.lose = lambda source, target, message: isinstance(message, Contribution) and source == "device-3"
-    world.start()
-    report = world.run(until_s=300.0)
+    cluster = flat_cluster(msgspec.structs.replace(given, max_failed_rounds=20))
+    cluster.lose = lambda source, target, message: isinstance(message, Contribution) and source == "device-3"
+    cluster.start()
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert all("device-3" not in record.clients for record in report.records)
 
 
 def test_of_a_diverged_round_only_what_is_kept_is_told(tmp_path: Path) -> None:
     """The record has no loss surface and the test loss of the previous weights, and the server can restart from its folder."""
-    world = flat_world(job(rounds=3, tau=TauSpec(rule="adaptive", tau=1, max_tau=1), folder=str(tmp_path)))
-    root, aggregated = world.nodes["cloud"], []
+    cluster = flat_cluster(job(rounds=3, tau=TauSpec(rule="adaptive", tau=1, max_tau=1), folder=str(tmp_path)))
+    root, aggregated = cluster.nodes["cloud"], []
     compute = root.compute
 
     def diverge(task: TrainingTask) -> TrainingResult | None:
@@ -276,24 +276,24 @@ def test_of_a_diverged_round_only_what_is_kept_is_told(tmp_path: Path) -> None:
         return done
 
     root.compute = diverge  # type: ignore[method-assign]
-    world.start()
-    records = world.run().records
+    cluster.start()
+    records = cluster.run().records
     first, second, third = [loss_on_test_split(np.asarray(done.weights)) for done in aggregated]
     assert [record.test_loss for record in records] == pytest.approx([first, first, third])
     assert first != second == third  # the third is the second round once more
     assert [record.surface for record in records] == [None, None, None]
-    world.restart("cloud")
-    world.start("cloud")
-    assert world.run(until_s=200.0).records == records
+    cluster.restart("cloud")
+    cluster.start("cloud")
+    assert cluster.run(until_s=200.0).records == records
 
 
 def test_a_finished_job_stays_finished(tmp_path: Path) -> None:
     """Also after a restart."""
     given = job(rounds=2, folder=str(tmp_path))
-    first = flat_world(given)
+    first = flat_cluster(given)
     first.start()
     first.run()
-    again = flat_world(given)
+    again = flat_cluster(given)
     again.start()
     assert again.run().phase == "done"
     assert again.trajectory == []
@@ -304,12 +304,12 @@ def test_a_state_of_another_network_is_refused(tmp_path: Path) -> None:
     from safetensors.numpy import save
 
     given = job(folder=str(tmp_path))
-    world = flat_world(given)
-    world.start()
-    world.run()
+    cluster = flat_cluster(given)
+    cluster.start()
+    cluster.run()
     (weights,) = (tmp_path / "cloud").glob("*.safetensors")
     weights.write_bytes(save({"weights": np.zeros(7, dtype=np.float32), "server": np.zeros(0, dtype=np.uint8)}))
-    node = flat_world(given).nodes["cloud"]
+    node = flat_cluster(given).nodes["cloud"]
     assert node.server is None
     with pytest.raises(InvalidCheckpoint, match="cannot resume the job"):
         Aggregation(given, 3).restore(tmp_path / "cloud")
@@ -320,18 +320,18 @@ def test_a_state_of_another_network_is_refused(tmp_path: Path) -> None:
 def test_a_tau_is_taken_from_whoever_decides() -> None:
     """With the rule `decided`, the next round uses the session's tau. With `fixed`, it is ignored."""
     for rule, expected in (("decided", 7), ("fixed", 2)):
-        world = flat_world(job(rounds=3, tau=TauSpec(rule=rule, tau=2)))
-        world.start()
-        world.at(0.15, lambda world=world: world.deliver("session", "cloud", "down", seal(SetTau(job="j", tau=7), Payload())))
-        assert world.run().records[-1].tau == expected
+        cluster = flat_cluster(job(rounds=3, tau=TauSpec(rule=rule, tau=2)))
+        cluster.start()
+        cluster.at(0.15, lambda cluster=cluster: cluster.deliver("session", "cloud", "down", seal(SetTau(job="j", tau=7), Payload())))
+        assert cluster.run().records[-1].tau == expected
 
 
 def test_privacy_is_accounted_for() -> None:
     """Epsilon grows with every round, and no update exceeds the bound."""
     given = job(privacy=EVERYBODY, rounds=3)
-    world = flat_world(given)
-    world.start()
-    spent = [record.epsilon for record in world.run().records]
+    cluster = flat_cluster(given)
+    cluster.start()
+    spent = [record.epsilon for record in cluster.run().records]
     assert spent == [account(EVERYBODY, {1.0: number}) for number in (1, 2, 3)]
 
 
@@ -339,11 +339,11 @@ def test_what_is_accounted_is_the_share_that_was_drawn() -> None:
     """A tenth of four clients is one client, a quarter. If only two have joined, it is half of them."""
     tenth = msgspec.structs.replace(EVERYBODY, sampling_fraction=0.1)
     for absent, share in (((), 0.25), (("device-2", "device-3"), 0.5)):
-        world = flat_world(job(data=DataSpec(num_clients=4), privacy=tenth, sample_fraction=0.1, rounds=2))
+        cluster = flat_cluster(job(data=DataSpec(num_clients=4), privacy=tenth, sample_fraction=0.1, rounds=2))
         for name in absent:
-            world.kill(name)
-        world.start()
-        spent = [record.epsilon for record in world.run().records]
+            cluster.kill(name)
+        cluster.start()
+        spent = [record.epsilon for record in cluster.run().records]
         assert spent == [account(tenth, {share: number}) for number in (1, 2)]
 
 
@@ -352,9 +352,9 @@ def test_who_is_drawn_under_privacy_is_not_told_by_the_seed() -> None:
     half = msgspec.structs.replace(EVERYBODY, sampling_fraction=0.5)
 
     def drawn(**changes: object) -> list[tuple[str, ...]]:
-        world = flat_world(job(data=DataSpec(num_clients=8), sample_fraction=0.5, rounds=6, **changes))
-        world.start()
-        return [record.clients for record in world.run(until_s=5.0).records]
+        cluster = flat_cluster(job(data=DataSpec(num_clients=8), sample_fraction=0.5, rounds=6, **changes))
+        cluster.start()
+        return [record.clients for record in cluster.run(until_s=5.0).records]
 
     assert drawn() == drawn()
     assert drawn(privacy=half) != drawn(privacy=half)
@@ -362,31 +362,33 @@ def test_who_is_drawn_under_privacy_is_not_told_by_the_seed() -> None:
 
 def test_a_node_takes_one_job_at_a_time() -> None:
     """A repeated start of the same job gets the same answer. Another job is refused until the first is stopped."""
-    world = flat_world(job())
-    world.start()
-    world.run(until_s=0.05)
-    world.start("cloud")
-    world.run(until_s=0.1)
-    assert [type(message) for name, message in world.inbox if name == "cloud"] == [FitReady, FitReady]
+    cluster = flat_cluster(job())
+    cluster.start()
+    cluster.run(until_s=0.05)
+    cluster.start("cloud")
+    cluster.run(until_s=0.1)
+    assert [type(message) for name, message in cluster.inbox if name == "cloud"] == [FitReady, FitReady]
     from drlctl.runtime.transport.codecs.payload import Payload
     from drlctl.runtime.transport.frames import seal
 
     other = FitStart(request_id=9, job=job(name="other"), role="root", clients=("a",))
     for message in (other, FitQuery(request_id=10, job="other")):
-        world.deliver(SESSION.decode(), "cloud", "down", seal(message, Payload()))
-    world.run(until_s=0.2)
-    refusals = [message for name, message in world.inbox if isinstance(message, Failure)]
+        cluster.deliver(SESSION.decode(), "cloud", "down", seal(message, Payload()))
+    cluster.run(until_s=0.2)
+    refusals = [message for name, message in cluster.inbox if isinstance(message, Failure)]
     assert [refusal.request_id for refusal in refusals] == [9, 10]
     assert "busy with job 'j'" in refusals[0].message
 
 
 def test_a_client_that_cannot_train_says_so() -> None:
     """The round does not wait for it until the deadline."""
-    world = flat_world(job(rounds=1, round_deadline_s=50.0))
-    compute = world.nodes["device-1"].compute
-    world.nodes["device-1"].compute = lambda task: TrainingResult(error="out of memory") if isinstance(task, LocalSteps) else compute(task)
-    world.start()
-    report = world.run(until_s=10.0)
+    cluster = flat_cluster(job(rounds=1, round_deadline_s=50.0))
+    compute = cluster.nodes["device-1"].compute
+    cluster.nodes["device-1"].compute = lambda task: (
+        TrainingResult(error="out of memory") if isinstance(task, LocalSteps) else compute(task)
+    )
+    cluster.start()
+    report = cluster.run(until_s=10.0)
     assert (report.phase, report.records[0].left_out) == ("done", {"device-1": "out of memory"})
 
 
@@ -428,7 +430,7 @@ def _update(value: float) -> Update:
 DECIDED = TauSpec(rule="decided", tau=2, max_tau=8)
 
 
-def decide(world: World, taus: dict[int, int]) -> None:
+def decide(cluster: Cluster, taus: dict[int, int]) -> None:
     """Decide one of device-0's requests with taus[n] during its n-th round."""
     seen: list[int] = []
 
@@ -436,20 +438,20 @@ def decide(world: World, taus: dict[int, int]) -> None:
         if isinstance(message, Round) and target == "device-0" and message.round not in seen:
             seen.append(message.round)
             if len(seen) in taus:
-                part, tau = world.nodes[target].part, taus[len(seen)]
-                world.at(world.now_s + STEP_S / 2, lambda: world.perform(world.nodes[target], part.set_tau(tau, world.now_s)))
+                part, tau = cluster.nodes[target].part, taus[len(seen)]
+                cluster.at(cluster.now_s + STEP_S / 2, lambda: cluster.perform(cluster.nodes[target], part.set_tau(tau, cluster.now_s)))
         return False
 
-    world.lose = watch
+    cluster.lose = watch
 
 
 @pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
 def test_a_device_s_decision_sets_the_tau_of_the_rounds_to_come(architecture: str) -> None:
     """The job's own tau applies until the device's decision reaches the server through the edge, and that until the next decision."""
-    world = flat_world(job(architecture=architecture, tau=DECIDED, rounds=5))
-    decide(world, {1: 5, 3: 100})
-    world.start()
-    report = world.run()
+    cluster = flat_cluster(job(architecture=architecture, tau=DECIDED, rounds=5))
+    decide(cluster, {1: 5, 3: 100})
+    cluster.start()
+    report = cluster.run()
     taus = [record.tau for record in report.records]
     assert taus == [2, 5, 5, 8, 8]  # no more than the job allows
     assert [record.compute_s for record in report.records] == pytest.approx([tau * STEP_S for tau in taus])
@@ -459,21 +461,21 @@ def test_a_device_s_decision_sets_the_tau_of_the_rounds_to_come(architecture: st
 
 def test_tau_is_the_job_s_own_where_nobody_may_decide_it() -> None:
     """Under other rules, no decision is sent."""
-    world = flat_world(job(tau=TauSpec(tau=2), rounds=3))
-    decide(world, {1: 5})
-    world.start()
-    assert [record.tau for record in world.run().records] == [2, 2, 2]
+    cluster = flat_cluster(job(tau=TauSpec(tau=2), rounds=3))
+    decide(cluster, {1: 5})
+    cluster.start()
+    assert [record.tau for record in cluster.run().records] == [2, 2, 2]
 
 
 def test_a_restarted_root_goes_on_with_the_tau_that_was_decided(tmp_path: Path) -> None:
     """It is saved with the weights."""
-    world = flat_world(job(tau=DECIDED, rounds=6, folder=str(tmp_path)))
-    decide(world, {1: 5})
-    world.start()
-    world.run(until_s=1.6)
-    assert 2 <= len(world.report().records) < 6
-    world.restart("cloud")
-    world.start("cloud")
-    report = world.run()
+    cluster = flat_cluster(job(tau=DECIDED, rounds=6, folder=str(tmp_path)))
+    decide(cluster, {1: 5})
+    cluster.start()
+    cluster.run(until_s=1.6)
+    assert 2 <= len(cluster.report().records) < 6
+    cluster.restart("cloud")
+    cluster.start("cloud")
+    report = cluster.run()
     assert report.phase == "done"
     assert [record.tau for record in report.records] == [2, 5, 5, 5, 5, 5]

@@ -6,36 +6,36 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Contribution, DataSpec, FitReport, StragglerSpec
+from tests.runtime.training.cluster import Cluster, flat_cluster, job
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
-from tests.runtime.training.world import World, flat_world, job
 
 SLOW = "device-3"
 
 
-def run(stragglers: StragglerSpec | None) -> tuple[World, FitReport]:
+def run(stragglers: StragglerSpec | None) -> tuple[Cluster, FitReport]:
     """A job of three rounds with four clients, one of which never answers."""
-    world = flat_world(job(data=DataSpec(num_clients=4), stragglers=stragglers))
-    world.lose = lambda source, target, message: source == SLOW and isinstance(message, Contribution)
-    world.start()
-    report = world.run()
+    cluster = flat_cluster(job(data=DataSpec(num_clients=4), stragglers=stragglers))
+    cluster.lose = lambda source, target, message: source == SLOW and isinstance(message, Contribution)
+    cluster.start()
+    report = cluster.run()
     assert (report.phase, len(report.records)) == ("done", 3)
-    return world, report
+    return cluster, report
 
 
 @pytest.mark.parametrize("rule", ["coded", "backup"])
 def test_copies_of_the_data_replace_a_client(rule: str) -> None:
     """The weights are those of all four clients, long before the deadline."""
-    world, report = run(StragglerSpec(rule=rule))  # type: ignore[arg-type]
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], fedavg_by_hand(3, 1, 4), rtol=1e-5, atol=1e-6)
+    cluster, report = run(StragglerSpec(rule=rule))  # type: ignore[arg-type]
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], fedavg_by_hand(3, 1, 4), rtol=1e-5, atol=1e-6)
     assert report.records[-1].at_s < 2.0
     assert {record.missing for record in report.records} == ({(SLOW,)} if rule == "coded" else {()})
 
 
 def test_a_client_that_is_left_out_is_missing_in_the_weights() -> None:
     """Without copies the round is as short, but its weights lack the client's part; without a rule each round lasts until its deadline."""
-    world, report = run(StragglerSpec(rule="leave_out"))
+    cluster, report = run(StragglerSpec(rule="leave_out"))
     assert report.records[-1].at_s < 2.0
     waited, late = run(None)
     assert late.records[-1].at_s > 3 * 5.0
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], [weights for _, weights in waited.trajectory], rtol=1e-6)
-    assert not np.allclose(world.trajectory[-1][1], fedavg_by_hand(3, 1, 4)[-1], rtol=1e-2)
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], [weights for _, weights in waited.trajectory], rtol=1e-6)
+    assert not np.allclose(cluster.trajectory[-1][1], fedavg_by_hand(3, 1, 4)[-1], rtol=1e-2)

@@ -24,10 +24,10 @@ from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import RunStrategy, StrategyStep
 from drlctl.site.folder import NODE_NAME
 from drlctl.site.machine import NodeOptions, read_machine
+from tests.runtime.training.cluster import SIZE, Cluster, Node, flat_cluster
+from tests.runtime.training.cluster import job as scripted_job
 from tests.runtime.training.facts import draw_first_weights
 from tests.runtime.training.wires import CYCLIC, FEDNOVA, make_job, wires
-from tests.runtime.training.world import SIZE, Node, World, flat_world
-from tests.runtime.training.world import job as scripted_job
 from tests.security.test_members import make_machine
 
 pytestmark = pytest.mark.slow
@@ -99,7 +99,7 @@ def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(tmp_path: Pat
         assert (options.allowed_policies, bool(options.code_dir)) == (allowed, bool(allowed))
 
 
-def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object) -> tuple[World, list[Update]]:
+def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object) -> tuple[Cluster, list[Update]]:
     """A started job on own data whose strategy calls these of five devices in each round, and the updates that it gets."""
     compute = Node.compute
     remaining: list[list[int]] = []
@@ -116,18 +116,18 @@ def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **c
         return StrategyStep(weights=np.zeros(SIZE, np.float32), clients=tuple(f"device-{index}" for index in remaining.pop(0)))
 
     monkeypatch.setattr(Node, "compute", run)
-    world = flat_world(scripted_job(data=DataSpec(num_clients=5, source="stock", partition="own"), aggregator="mine:Mine", **changes))
-    world.start()
-    return world, updates
+    cluster = flat_cluster(scripted_job(data=DataSpec(num_clients=5, source="stock", partition="own"), aggregator="mine:Mine", **changes))
+    cluster.start()
+    return cluster, updates
 
 
 @pytest.mark.parametrize("claimed", [0, 10**12])
 @pytest.mark.parametrize(("epochs", "expected"), [(0, [7, 7]), (2, [4, 12])])
 def test_a_strategy_gets_credible_steps(monkeypatch: pytest.MonkeyPatch, claimed: int, epochs: int, expected: list[int]) -> None:
     """device-0 has 10 examples, so the liar counts for 30."""
-    world, updates = script_strategy(monkeypatch, [[0, 1]], rounds=1, tau=TauSpec(tau=7), local=LocalSpec(epochs=epochs, batch_size=5))
-    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_local_steps=claimed, num_examples=10**12)))
-    world.run(until_s=3.0)
+    cluster, updates = script_strategy(monkeypatch, [[0, 1]], rounds=1, tau=TauSpec(tau=7), local=LocalSpec(epochs=epochs, batch_size=5))
+    cluster.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_local_steps=claimed, num_examples=10**12)))
+    cluster.run(until_s=3.0)
     assert [update.header.num_local_steps for update in updates] == expected
 
 
@@ -137,7 +137,7 @@ def test_a_strategy_gets_credible_steps(monkeypatch: pytest.MonkeyPatch, claimed
 def test_a_round_waits_for_offline_clients_once_and_only_without_a_quorum(
     monkeypatch: pytest.MonkeyPatch, num_offline: int, back_at_s: float, phase: str, by_s: float
 ) -> None:
-    world, _ = script_strategy(monkeypatch, [[0], [1], [2], [3], [4]], round_deadline_s=30.0)
+    cluster, _ = script_strategy(monkeypatch, [[0], [1], [2], [3], [4]], round_deadline_s=30.0)
     offline = {f"device-{index}" for index in range(num_offline)}
-    world.lose = lambda source, *_: source in offline and 0.2 < world.now_s < back_at_s
-    assert world.run(until_s=by_s).phase == phase
+    cluster.lose = lambda source, *_: source in offline and 0.2 < cluster.now_s < back_at_s
+    assert cluster.run(until_s=by_s).phase == phase

@@ -11,7 +11,7 @@ import pytest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Call, FitJob, Gossip, LocalSpec, Message, PeerState, Round, TauSpec
 from drlctl.runtime.transport.frames import count_frame_bytes, unseal
-from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
+from tests.runtime.training.cluster import LINK_S, Cluster, flat_cluster, job, optimum
 
 
 def gossip_job(num_clients: int = 4, **changes: object) -> FitJob:
@@ -24,56 +24,56 @@ def gossip_job(num_clients: int = 4, **changes: object) -> FitJob:
 def test_peers_come_to_agree(peers: str) -> None:
     """With decreasing steps, peers end near the mean of their optima and much closer to each other than without gossip."""
     given = gossip_job(peers=peers, rounds=30, local=LocalSpec(learning_rate=0.1))
-    world = flat_world(given)
-    world.start()
-    report = world.run(until_s=300.0)
+    cluster = flat_cluster(given)
+    cluster.start()
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert [record.round for record in report.records] == list(range(1, 31))
     alone = np.sqrt(np.mean([np.square(optimum(k) - np.mean([optimum(j) for j in range(4)], axis=0)).sum() for k in range(4)]))
     last = report.records[-1]
     assert last.consensus_distance is not None
     assert last.consensus_distance < 0.7 * alone
-    np.testing.assert_allclose(world.trajectory[-1][1], np.mean([optimum(k) for k in range(4)], axis=0), atol=0.8)
+    np.testing.assert_allclose(cluster.trajectory[-1][1], np.mean([optimum(k) for k in range(4)], axis=0), atol=0.8)
     assert last.up_bytes[0] > 0
     assert last.up_bytes[1] == 0  # peers' halves turn round at the edge
 
 
 def test_peers_that_want_the_same_end_at_the_same() -> None:
     """All optima are equal, and all peers end there."""
-    world = flat_world(gossip_job(rounds=20))
-    world.optimum = lambda client: np.ones(3, dtype=np.float32)
-    world.start()
-    records = world.run(until_s=300.0).records
-    np.testing.assert_allclose(world.trajectory[-1][1], 1.0, atol=1e-3)
+    cluster = flat_cluster(gossip_job(rounds=20))
+    cluster.optimum = lambda client: np.ones(3, dtype=np.float32)
+    cluster.start()
+    records = cluster.run(until_s=300.0).records
+    np.testing.assert_allclose(cluster.trajectory[-1][1], 1.0, atol=1e-3)
     assert records[-1].consensus_distance is not None
     assert records[-1].consensus_distance < 1e-3
 
 
 def test_lost_halves_and_lost_reports_do_not_stop_anybody() -> None:
     """A third of the messages is lost. Every round still has a record of the peers that reported."""
-    world = flat_world(gossip_job(rounds=10, round_deadline_s=2.0))
+    cluster = flat_cluster(gossip_job(rounds=10, round_deadline_s=2.0))
     rng = np.random.default_rng(0)
-    world.lose = lambda source, target, message: isinstance(message, Gossip | PeerState) and rng.random() < 0.15
-    world.start()
-    report = world.run(until_s=300.0)
+    cluster.lose = lambda source, target, message: isinstance(message, Gossip | PeerState) and rng.random() < 0.15
+    cluster.start()
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert report.records[-1].round == 10
     assert any(record.missing for record in report.records)
-    assert all(mass <= 1.0 + 1e-9 for mass in world.mass)
+    assert all(mass <= 1.0 + 1e-9 for mass in cluster.mass)
 
 
 @pytest.mark.parametrize(("lost", "recorded"), [(2, [1, 3]), (3, [1, 2, 3])])
 def test_a_job_ends_although_all_reports_of_a_round_are_lost(lost: int, recorded: list[int]) -> None:
-    world = flat_world(gossip_job(rounds=3, round_deadline_s=2.0))
-    world.lose = lambda source, target, message: isinstance(message, PeerState) and message.header.round == lost and world.now_s < 2
-    world.start()
-    report = world.run(until_s=30.0)
+    cluster = flat_cluster(gossip_job(rounds=3, round_deadline_s=2.0))
+    cluster.lose = lambda source, target, message: isinstance(message, PeerState) and message.header.round == lost and cluster.now_s < 2
+    cluster.start()
+    report = cluster.run(until_s=30.0)
     assert (report.phase, [record.round for record in report.records]) == ("done", recorded)
 
 
 def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
     """The restarted peer continues in the current round of the others."""
-    world = flat_world(gossip_job(rounds=40, round_deadline_s=1.0, local=LocalSpec(learning_rate=0.1)))
+    cluster = flat_cluster(gossip_job(rounds=40, round_deadline_s=1.0, local=LocalSpec(learning_rate=0.1)))
     handed: list[int] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -81,12 +81,12 @@ def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
             handed.append(message.num_rounds)
         return False
 
-    world.lose = watch
-    world.start()
-    world.at(1.0, lambda: world.kill("device-3"))
-    world.at(2.0, lambda: world.restart("device-3"))
-    world.at(2.1, lambda: world.start("device-3"))
-    report = world.run(until_s=300.0)
+    cluster.lose = watch
+    cluster.start()
+    cluster.at(1.0, lambda: cluster.kill("device-3"))
+    cluster.at(2.0, lambda: cluster.restart("device-3"))
+    cluster.at(2.1, lambda: cluster.start("device-3"))
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert any("device-3" in record.missing for record in report.records)
     assert handed[0] == 0
@@ -96,7 +96,7 @@ def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
 def test_peers_behind_two_edges_reach_each_other() -> None:
     """The cloud forwards messages between edges."""
     downstream = {"device-0": "edge-0", "device-1": "edge-1"}
-    world = World(gossip_job(2, rounds=6, peers="ring"), {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
+    cluster = Cluster(gossip_job(2, rounds=6, peers="ring"), {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     crossed: list[str] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -104,9 +104,9 @@ def test_peers_behind_two_edges_reach_each_other() -> None:
             crossed.append(target)
         return False
 
-    world.lose = watch
-    world.start()
-    assert world.run(until_s=300.0).phase == "done"
+    cluster.lose = watch
+    cluster.start()
+    assert cluster.run(until_s=300.0).phase == "done"
     assert set(crossed) == {"device-0", "device-1"}
 
 
@@ -115,18 +115,18 @@ def test_all_that_carries_weights_is_counted_on_each_link(root: str) -> None:
     """Initial weights and gossip count on each link that they cross. With the edge as the server, nothing crosses the WAN."""
     downstream = {"device-0": "edge-0", "device-1": "edge-1" if root == "cloud" else "edge-0"}
     edges = {"edge-0": "cloud", "edge-1": "cloud"} if root == "cloud" else {"edge-0": "cloud"}
-    world = World(gossip_job(2, rounds=6, peers="ring", root=root), {"cloud": "", **edges, **downstream})
+    cluster = Cluster(gossip_job(2, rounds=6, peers="ring", root=root), {"cloud": "", **edges, **downstream})
     crossed = {"up wan": 0, "down wan": 0, "up uplink": 0, "down uplink": 0}
 
     def count(source: str, target: str, frames: list[bytes | memoryview]) -> float:
         if isinstance(unseal([bytes(frame) for frame in frames])[0], Gossip | Call):
             link = "wan" if "cloud" in (source, target) else "uplink"
-            crossed[f"{'up' if world.upstreams[source] == target else 'down'} {link}"] += count_frame_bytes(frames)
+            crossed[f"{'up' if cluster.upstreams[source] == target else 'down'} {link}"] += count_frame_bytes(frames)
         return LINK_S
 
-    world.link_s = count
-    world.start()
-    records = world.run(until_s=300.0).records
+    cluster.link_s = count
+    cluster.start()
+    records = cluster.run(until_s=300.0).records
     assert crossed["down uplink"] > crossed["up uplink"] > 0
     assert (crossed["up wan"] > 0) == (root == "cloud")
     assert sum(record.up_bytes[1] for record in records) == crossed["up wan"]
@@ -140,48 +140,48 @@ def test_all_that_carries_weights_is_counted_on_each_link(root: str) -> None:
 @pytest.mark.parametrize(("kind", "dropped"), [(Gossip, {"dropped": 1}), (PeerState, {})])
 def test_a_lost_half_is_counted_and_a_lost_measurement_is_not(kind: type[Message], dropped: dict[str, int]) -> None:
     """In the second round, the socket cannot send the messages of device-0."""
-    world = flat_world(gossip_job(2, rounds=6))
+    cluster = flat_cluster(gossip_job(2, rounds=6))
     sent: list[int] = []
 
     def tell(source: str, target: str, message: Message) -> bool:
         if source == "device-0" and isinstance(message, Gossip | PeerState) and isinstance(message, kind):
             sent.append(message.request_id)
             if len(sent) == 2:
-                world.nodes[source].part.on_undelivered(message.request_id)
+                cluster.nodes[source].part.on_undelivered(message.request_id)
         return False
 
-    world.lose = tell
-    world.start()
-    records = world.run(until_s=300.0).records
+    cluster.lose = tell
+    cluster.start()
+    records = cluster.run(until_s=300.0).records
     assert [record.refused for record in records if record.refused] == ([dropped] if dropped else [])
 
 
 def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     """The peers fail in different rounds, between two evaluations."""
-    world = flat_world(gossip_job(2, rounds=100, evaluate_every=10))
+    cluster = flat_cluster(gossip_job(2, rounds=100, evaluate_every=10))
 
     def diverge(client: int) -> np.ndarray:
-        if world.now_s > 0.5 * (1 + client):
+        if cluster.now_s > 0.5 * (1 + client):
             raise InvalidInput("the loss is not finite")
         return optimum(client)
 
-    world.optimum = diverge
-    world.start()
-    report = world.run(until_s=300.0)
+    cluster.optimum = diverge
+    cluster.start()
+    report = cluster.run(until_s=300.0)
     assert report.phase == "failed"
     assert "diverged" in report.message
 
 
-def claim_round(world: World, number: int) -> None:
+def claim_round(cluster: Cluster, number: int) -> None:
     """Let device-0 put this round into all its intermediate reports."""
-    send = world.nodes["device-0"].up
+    send = cluster.nodes["device-0"].up
 
     def forge(message: Message, *rest: Any) -> Any:
         if isinstance(message, PeerState):
             message = msgspec.structs.replace(message, header=msgspec.structs.replace(message.header, round=number))
         return send(message, *rest)
 
-    world.nodes["device-0"].up = forge
+    cluster.nodes["device-0"].up = forge
 
 
 @pytest.mark.slow
@@ -189,10 +189,10 @@ def claim_round(world: World, number: int) -> None:
 @pytest.mark.parametrize("claimed", [5, 6, 8])
 def test_a_false_round_costs_the_other_peers_nothing(num_peers: int, claimed: int) -> None:
     """Their rounds take longer than the deadline."""
-    world = flat_world(gossip_job(num_peers, rounds=8, evaluate_every=2, tau=TauSpec(tau=20), round_deadline_s=1.0))
-    claim_round(world, claimed)
-    world.start()
-    records = world.run(until_s=20.0).records
+    cluster = flat_cluster(gossip_job(num_peers, rounds=8, evaluate_every=2, tau=TauSpec(tau=20), round_deadline_s=1.0))
+    claim_round(cluster, claimed)
+    cluster.start()
+    records = cluster.run(until_s=20.0).records
     assert [record.round for record in records] == [2, 4, 6, 8]
     assert {name for record in records for name in record.missing} == {"device-0"}
 
@@ -202,19 +202,19 @@ def test_a_false_round_costs_the_other_peers_nothing(num_peers: int, claimed: in
 @pytest.mark.parametrize("rounds", [10, 30])
 def test_a_job_outlasts_an_outage_of_its_observer(rounds: int, has_liar: bool) -> None:
     """The peers finish during the outage, or after it."""
-    world = flat_world(gossip_job(3, rounds=rounds, tau=TauSpec(tau=20)))
+    cluster = flat_cluster(gossip_job(3, rounds=rounds, tau=TauSpec(tau=20)))
     if has_liar:
-        claim_round(world, rounds)
-    world.lose = lambda source, target, _: 3 < world.now_s < 50 and "cloud" in (source, target)
-    world.start()
-    report = world.run(until_s=70.0)
+        claim_round(cluster, rounds)
+    cluster.lose = lambda source, target, _: 3 < cluster.now_s < 50 and "cloud" in (source, target)
+    cluster.start()
+    report = cluster.run(until_s=70.0)
     assert (report.phase, report.round, report.records[-1].missing) == ("done", rounds, ())
 
 
 def test_a_peer_that_stays_busy_does_not_hold_up_the_majority() -> None:
-    world = flat_world(gossip_job(3, rounds=3))
-    world.start()
-    world.run(until_s=0.05)
-    world.nodes["device-0"].compute = lambda _: None
-    report = world.run(until_s=6.0)
+    cluster = flat_cluster(gossip_job(3, rounds=3))
+    cluster.start()
+    cluster.run(until_s=0.05)
+    cluster.nodes["device-0"].compute = lambda _: None
+    report = cluster.run(until_s=6.0)
     assert (report.phase, [record.missing for record in report.records]) == ("done", 3 * [("device-0",)])

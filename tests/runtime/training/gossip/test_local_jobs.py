@@ -16,22 +16,22 @@ from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.role_assignment import assign_roles
+from tests.runtime.training.cluster import flat_cluster, job, optimum
 from tests.runtime.training.wires import make_job, wires
-from tests.runtime.training.world import flat_world, job, optimum
 
 
 def test_clients_on_their_own_descend_on_their_own() -> None:
     """Each client reaches its own optimum. The links carry only start messages and measurements."""
-    world = flat_world(job(architecture="local", rounds=20))
+    cluster = flat_cluster(job(architecture="local", rounds=20))
     seen: set[type] = set()
 
     def watch(source: str, target: str, message: Message) -> bool:
         seen.add(type(message))
         return False
 
-    world.lose = watch
-    world.start()
-    report = world.run(until_s=300.0)
+    cluster.lose = watch
+    cluster.start()
+    report = cluster.run(until_s=300.0)
     assert (report.phase, len(report.records)) == ("done", 20)
     apart = np.sqrt(np.mean([np.square(optimum(k) - (optimum(0) + optimum(1)) / 2).sum() for k in range(2)]))
     assert report.records[-1].consensus_distance == pytest.approx(apart, rel=1e-4)
@@ -42,7 +42,7 @@ def test_clients_on_their_own_descend_on_their_own() -> None:
 
 def test_a_client_that_comes_back_alone_begins_anew() -> None:
     """It restarts from the beginning, and the records list it as missing until then."""
-    world = flat_world(job(architecture="local", data=DataSpec(num_clients=3), rounds=30, round_deadline_s=1.0))
+    cluster = flat_cluster(job(architecture="local", data=DataSpec(num_clients=3), rounds=30, round_deadline_s=1.0))
     handed: list[int] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
@@ -50,12 +50,12 @@ def test_a_client_that_comes_back_alone_begins_anew() -> None:
             handed.append(message.num_rounds)
         return False
 
-    world.lose = watch
-    world.start()
-    world.at(1.0, lambda: world.kill("device-1"))
-    world.at(2.0, lambda: world.restart("device-1"))
-    world.at(2.1, lambda: world.start("device-1"))
-    report = world.run(until_s=300.0)
+    cluster.lose = watch
+    cluster.start()
+    cluster.at(1.0, lambda: cluster.kill("device-1"))
+    cluster.at(2.0, lambda: cluster.restart("device-1"))
+    cluster.at(2.1, lambda: cluster.start("device-1"))
+    report = cluster.run(until_s=300.0)
     assert report.phase == "done"
     assert set(handed) == {0}
     assert len(handed) > 1
@@ -64,9 +64,9 @@ def test_a_client_that_comes_back_alone_begins_anew() -> None:
 
 def test_work_between_two_reports_is_reported_with_the_next() -> None:
     """With an evaluation every other round, each record has the compute time and energy of two rounds (0.1 s per step, 1 J per second)."""
-    world = flat_world(job(architecture="local", rounds=4, evaluate_every=2))
-    world.start()
-    records = world.run(until_s=300.0).records
+    cluster = flat_cluster(job(architecture="local", rounds=4, evaluate_every=2))
+    cluster.start()
+    records = cluster.run(until_s=300.0).records
     assert [record.round for record in records] == [2, 4]
     assert [record.compute_s for record in records] == pytest.approx([0.2, 0.2])
     assert [record.device_joules for record in records] == pytest.approx([0.4, 0.4])
@@ -97,11 +97,11 @@ def test_an_edge_above_all_does_what_a_cloud_would(architecture: str) -> None:
     """The weights are the same in every round. The cloud has no role, and nothing crosses the WAN."""
     runs: dict[str, tuple[list[np.ndarray], FitReport]] = {}
     for root in ("cloud", "edge"):
-        world = flat_world(job(architecture=architecture, peers="ring", root=root, rounds=4))
-        world.start()
-        report = world.run(until_s=300.0)
-        runs[root] = ([weights for _, weights in world.trajectory], report)
-        assert (world.nodes["cloud"].part.job == "") == (root == "edge")
+        cluster = flat_cluster(job(architecture=architecture, peers="ring", root=root, rounds=4))
+        cluster.start()
+        report = cluster.run(until_s=300.0)
+        runs[root] = ([weights for _, weights in cluster.trajectory], report)
+        assert (cluster.nodes["cloud"].part.job == "") == (root == "edge")
     if architecture == "federated":
         np.testing.assert_allclose(runs["cloud"][0], runs["edge"][0])
         for cloud, edge in zip(runs["cloud"][1].records, runs["edge"][1].records, strict=True):

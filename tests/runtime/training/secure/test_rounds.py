@@ -26,8 +26,8 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.training.secure.masker import LARGEST, make_secure_config
+from tests.runtime.training.cluster import FROZEN, Cluster, examples, flat_cluster, job
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
-from tests.runtime.training.world import FROZEN, World, examples, flat_world, job
 
 UP = (MaskKeys, KeyShares, Contribution, Revealed)
 DOWN = (Masking, KeyBook, Round, Survivors)
@@ -39,15 +39,17 @@ def masked_job(num_clients: int = 4, **changes: object) -> FitJob:
     return msgspec.structs.replace(base, secure_aggregation=True, **changes)
 
 
-def play(given: FitJob, lose: Callable[[str, str, Message], bool] | None = None, prepare: Callable[[World], None] | None = None) -> World:
+def play(
+    given: FitJob, lose: Callable[[str, str, Message], bool] | None = None, prepare: Callable[[Cluster], None] | None = None
+) -> Cluster:
     """Run the job to its end."""
-    world = flat_world(given)
-    world.lose = lose or world.lose
+    cluster = flat_cluster(given)
+    cluster.lose = lose or cluster.lose
     if prepare is not None:
-        prepare(world)
-    world.start()
-    world.run()
-    return world
+        prepare(cluster)
+    cluster.start()
+    cluster.run()
+    return cluster
 
 
 def by_hand(report: FitReport) -> np.ndarray:
@@ -63,13 +65,13 @@ def by_hand(report: FitReport) -> np.ndarray:
 
 def test_masked_rounds_are_fedavg_to_the_fixed_points_precision() -> None:
     """Every round gives the same weights as without masks. Records have the cost of masking."""
-    world = play(masked_job())
-    report = world.report()
+    cluster = play(masked_job())
+    report = cluster.report()
     assert report.phase == "done"
     expected = fedavg_by_hand(3, 1, 4)
     step = 2.0 ** -make_secure_config(4, 3, 3).fraction_bits
-    np.testing.assert_allclose([weights for _, weights in world.trajectory], expected, atol=10 * step, rtol=2e-7)
-    plain = flat_world(msgspec.structs.replace(masked_job(), secure_aggregation=False))
+    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], expected, atol=10 * step, rtol=2e-7)
+    plain = flat_cluster(msgspec.structs.replace(masked_job(), secure_aggregation=False))
     plain.start()
     for record, without in zip(report.records, plain.run().records, strict=True):
         assert (record.clients, record.missing, record.refused) == (without.clients, (), {})
@@ -92,9 +94,9 @@ def test_with_its_root_at_the_edge_nothing_crosses_the_wan() -> None:
 @pytest.mark.slow
 def test_the_root_never_holds_a_plain_update() -> None:
     """The masked updates look uniform and differ from the plain ones in every element."""
-    world = play(masked_job(rounds=150))
-    plain = {(number, name): update for number, name, update in world.updates}
-    read = [decoded.update for decoded in world.nodes["cloud"].read if decoded.update is not None]
+    cluster = play(masked_job(rounds=150))
+    plain = {(number, name): update for number, name, update in cluster.updates}
+    read = [decoded.update for decoded in cluster.nodes["cloud"].read if decoded.update is not None]
     assert len(read) == 4 * 150
     code = make_secure_config(4, 3, 3).make_fixed_point()
     bits = []
@@ -112,12 +114,12 @@ def test_a_client_that_is_lost_at_any_step_is_survived(step: type[Any]) -> None:
     """One kind of its messages never arrives. The sum of the others is correct, and it counts as missing only if its masked update was
     lost.
     """
-    world = play(masked_job(), lambda source, target, message: isinstance(message, step) and "device-2" in (source, target))
-    report = world.report()
+    cluster = play(masked_job(), lambda source, target, message: isinstance(message, step) and "device-2" in (source, target))
+    report = cluster.report()
     assert report.phase == "done"
     counted = ("device-0", "device-1", "device-2", "device-3") if step in {Revealed, Survivors} else ("device-0", "device-1", "device-3")
     assert [record.clients for record in report.records] == 3 * [counted]
-    np.testing.assert_allclose(world.trajectory[-1][1], by_hand(report), atol=1e-5)
+    np.testing.assert_allclose(cluster.trajectory[-1][1], by_hand(report), atol=1e-5)
 
 
 @pytest.mark.slow
@@ -133,9 +135,9 @@ def test_a_client_that_is_lost_at_any_step_is_survived(step: type[Any]) -> None:
 def test_below_the_threshold_the_round_is_lost_for_one_reason(step: type[Any], reason: str) -> None:
     """Two of four clients answer, so nothing is aggregated."""
     lost = {"device-1", "device-2"}
-    world = play(masked_job(max_failed_rounds=2), lambda source, target, message: isinstance(message, step) and source in lost)
-    report = world.report()
-    assert (report.phase, report.round, world.trajectory) == ("failed", 0, [])
+    cluster = play(masked_job(max_failed_rounds=2), lambda source, target, message: isinstance(message, step) and source in lost)
+    report = cluster.report()
+    assert (report.phase, report.round, cluster.trajectory) == ("failed", 0, [])
     assert reason in report.message
 
 
@@ -143,11 +145,11 @@ def test_below_the_threshold_the_round_is_lost_for_one_reason(step: type[Any], r
 @pytest.mark.parametrize("step", [MaskKeys, KeyShares, Contribution, Revealed])
 def test_the_sum_of_two_is_nobodys_to_know(step: type[Any]) -> None:
     """Either of two clients could subtract its own update. All of three sampled clients must answer, although half would be a quorum."""
-    world = play(
+    cluster = play(
         masked_job(3, quorum_fraction=0.5, max_failed_rounds=1),
         lambda source, target, message: isinstance(message, step) and source == "device-2",
     )
-    assert (world.report().phase, world.trajectory) == ("failed", [])
+    assert (cluster.report().phase, cluster.trajectory) == ("failed", [])
 
 
 def test_a_client_masks_for_no_threshold_below_three() -> None:
@@ -161,16 +163,16 @@ def test_a_client_masks_for_no_threshold_below_three() -> None:
 def test_a_client_killed_in_a_round_and_started_again_takes_part_in_the_next(at_s: float) -> None:
     """During key exchange, sharing or local steps. The others finish the round without it."""
 
-    def prepare(world: World) -> None:
-        world.at(at_s, lambda: world.kill("device-3"))
-        world.at(at_s + 0.3, lambda: world.restart("device-3"))
-        world.at(at_s + 0.31, lambda: world.start("device-3"))
+    def prepare(cluster: Cluster) -> None:
+        cluster.at(at_s, lambda: cluster.kill("device-3"))
+        cluster.at(at_s + 0.3, lambda: cluster.restart("device-3"))
+        cluster.at(at_s + 0.31, lambda: cluster.start("device-3"))
 
-    world = play(masked_job(rounds=12), prepare=prepare)
-    report = world.report()
+    cluster = play(masked_job(rounds=12), prepare=prepare)
+    report = cluster.report()
     assert (report.phase, report.round) == ("done", 12)
     assert report.records[-1].clients == ("device-0", "device-1", "device-2", "device-3")
-    np.testing.assert_allclose(world.trajectory[-1][1], by_hand(report), atol=1e-4)
+    np.testing.assert_allclose(cluster.trajectory[-1][1], by_hand(report), atol=1e-4)
 
 
 @pytest.mark.parametrize("field", ["seal", "mask"])
@@ -181,15 +183,15 @@ def test_a_client_with_a_key_of_low_order_is_left_out(field: str, point: int) ->
             return MaskKeys(keys=msgspec.structs.replace(sent.keys, **{field: point.to_bytes(32, "little")}))
         return sent
 
-    world = flat_world(masked_job(rounds=1))
-    world.spoil("device-3", forge)
-    world.start()
-    assert [record.left_out for record in world.run(until_s=2.0).records] == [{"device-3": "its MaskKeys message is invalid"}]
+    cluster = flat_cluster(masked_job(rounds=1))
+    cluster.spoil("device-3", forge)
+    cluster.start()
+    assert [record.left_out for record in cluster.run(until_s=2.0).records] == [{"device-3": "its MaskKeys message is invalid"}]
 
 
 def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
     """A survivor reveals wrong values once. The sum is discarded, and the repeated round is correct."""
-    world = flat_world(masked_job())
+    cluster = flat_cluster(masked_job())
     forged = []
 
     def forge(message: Any) -> Any:
@@ -198,12 +200,12 @@ def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
             message = msgspec.structs.replace(message, own_seeds=dict.fromkeys(message.own_seeds, bytes(66)))
         return message
 
-    world.spoil("device-0", forge)
-    world.start()
-    report = world.run()
+    cluster.spoil("device-0", forge)
+    cluster.start()
+    report = cluster.run()
     assert forged
     assert (report.phase, report.round) == ("done", 3)
-    np.testing.assert_allclose(world.trajectory[-1][1], fedavg_by_hand(3, 1, 4)[-1], atol=1e-5)
+    np.testing.assert_allclose(cluster.trajectory[-1][1], fedavg_by_hand(3, 1, 4)[-1], atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
-"""Random worlds: scenarios with other machines, links, loads and objectives, for policies that must decide anywhere.
+"""Random scenarios: scenarios with other machines, links, loads and objectives, for policies that must decide anywhere.
 
-Every quantity is drawn relative to others, so that the worlds have something to decide: the device's time for the full model relative to
+Every quantity is drawn relative to others, so that the scenarios have something to decide: the device's time for the full model relative to
 the deadline, the median rate of the uplink relative to the time for an input, and loads relative to what the tiers can do.
 The ranges follow the generated sites of benchmarks/serving/sites: weak devices, servers as fast as GPUs, large responses, and fleets.
 """
@@ -42,18 +42,18 @@ USUAL_UPLINK_BYTES_PER_S = 200_000
 """About the median rate of measured mobile uplinks."""
 FLEET_SHARE, MAX_DEVICES = 0.3, 100
 SOFT_SLO_SHARE, BATCHING_SHARE = 0.04, 0.02
-"""Few worlds have these, because they need the slow event-driven simulator."""
+"""Few scenarios have these, because they need the slow event-driven simulator."""
 MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 """The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
 SATURATED_SHARE = 0.5
-"""The share of the worlds whose load is near their capacity, where a wrong decision costs other requests most."""
+"""The share of the scenarios whose load is near their capacity, where a wrong decision costs other requests most."""
 MAX_LOAD = 2.0
-"""No world has a higher mean load, relative to what its cheapest actions can serve."""
+"""No scenario has a higher mean load, relative to what its cheapest actions can serve."""
 
 
-class World(NamedTuple):
+class DrawnScenario(NamedTuple):
     """A scenario, a profile that fits it, and the candidates."""
 
     scenario: Scenario
@@ -73,16 +73,16 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
     return TraceRate(path=str(path))
 
 
-def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[World]:
-    """Endless worlds with a choice, each from the next seed. Some replay the `measured` uplinks, at another scale."""
+def draw_scenarios(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[DrawnScenario]:
+    """Endless scenarios with a choice, each from the next seed. Some replay the `measured` uplinks, at another scale."""
     for seed in itertools.count(first_seed):
         network = draw_network(profiles[seed % len(profiles)], seed)
         if len(network.decisions) > 1:
-            yield draw_world(network, np.random.default_rng(seed), measured)
+            yield draw_scenario(network, np.random.default_rng(seed), measured)
 
 
-def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
-    """A random world for a network, in which some action can meet the deadline and the load."""
+def draw_scenario(network: Network, rng: np.random.Generator, measured: TraceRate | None = None) -> DrawnScenario:
+    """A random scenario for a network, in which some action can meet the deadline and the load."""
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
@@ -94,11 +94,11 @@ def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate |
         scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
         scenario = replace(scenario, workload=replace(scenario.workload, soft_slo=has_soft_slo))
         try:
-            world = World(*pair(scenario, profile), network.decisions)
+            drawn = DrawnScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
-        if (workload := _draw_load(world, rng, is_saturated=is_saturated)) is not None:
-            return world._replace(scenario=replace(world.scenario, workload=workload))
+        if (workload := _draw_load(drawn, rng, is_saturated=is_saturated)) is not None:
+            return drawn._replace(scenario=replace(drawn.scenario, workload=workload))
 
 
 def _draw_machines(
@@ -180,12 +180,12 @@ def _draw_objective(deadline_s: float, device_s: float, input_bytes: float, rng:
     )
 
 
-def _draw_load(world: World, rng: np.random.Generator, *, is_saturated: bool) -> WorkloadConfig | None:
-    """Arrivals for several deadlines; None if the world cannot serve them, or if an episode would be too long."""
-    scenario = world.scenario
+def _draw_load(drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool) -> WorkloadConfig | None:
+    """Arrivals for several deadlines; None if the scenario cannot serve them, or if an episode would be too long."""
+    scenario = drawn.scenario
     deadline_s = scenario.workload.deadline_s
     num_devices = scenario.topology.num_devices
-    capacity_per_s = estimate_capacity_per_s(world)
+    capacity_per_s = estimate_capacity_per_s(drawn)
     if not capacity_per_s:
         return None
 
@@ -214,12 +214,12 @@ def _draw_load(world: World, rng: np.random.Generator, *, is_saturated: bool) ->
     return replace(workload, num_requests=num_requests)
 
 
-def estimate_capacity_per_s(world: World) -> float:
+def estimate_capacity_per_s(drawn: DrawnScenario) -> float:
     """Roughly the requests of one device that can be on time, with the best mixture of its actions."""
-    topology = world.scenario.topology
-    costs = build_cost_model(world.profile, world.scenario, world.decisions)
+    topology = drawn.scenario.topology
+    costs = build_cost_model(drawn.profile, drawn.scenario, drawn.decisions)
     device_s, edge_s, cloud_s = (costs.mean(f"{tier}_s") for tier in ("device", "edge", "cloud"))
-    link_s = costs.mean("uplink_bytes") / compute_median_rate(topology.uplink, world.profile.uplink, "uplink")
+    link_s = costs.mean("uplink_bytes") / compute_median_rate(topology.uplink, drawn.profile.uplink, "uplink")
     is_in_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
 
     if not is_in_time.any():

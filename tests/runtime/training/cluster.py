@@ -110,11 +110,11 @@ def unwrap(message: Message) -> Any:
 class Node(Ports):
     """A participant with a scripted trainer and slow links without losses."""
 
-    def __init__(self, world: World, name: str, upstream: str) -> None:
+    def __init__(self, cluster: Cluster, name: str, upstream: str) -> None:
         connection = Connection(period_s=1.0, timeout_s=1e9)
         connection.note_message(0.0)
         super().__init__(NodeSpec(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
-        self.world, self.upstream, self.connection = world, upstream, connection
+        self.cluster, self.upstream, self.connection = cluster, upstream, connection
         self.part = Participant(self, slowdown=1.0)
         self.alive = True
         self.cancelled: set[int] = set()
@@ -130,7 +130,7 @@ class Node(Ports):
     # ports
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
-        return super().up(message, payload, at_s) if self.upstream and self.world.nodes[self.upstream].alive else None
+        return super().up(message, payload, at_s) if self.upstream and self.cluster.nodes[self.upstream].alive else None
 
     def take_joules(self, compute_s: float) -> float:
         return compute_s
@@ -145,8 +145,8 @@ class Node(Ports):
 
     def _update(self, start: np.ndarray, tau: int, part: int) -> np.ndarray:
         """The update of a part of the data; with a gradient code, the client's combination."""
-        given = self.world.job
-        num_clients, optimum_of = given.data.num_clients, self.world.optimum
+        given = self.cluster.job
+        num_clients, optimum_of = given.data.num_clients, self.cluster.optimum
         if given.stragglers is None or given.stragglers.rule != "coded":
             return ((1 - (1 - given.local.learning_rate) ** tau) * (optimum_of(part) - start)).astype(np.float32)
         shares = np.array([examples(client) for client in range(num_clients)], np.float64)
@@ -159,15 +159,15 @@ class Node(Ports):
             case Prepare(job=given):
                 self.client, self.folder = task.client, Path(given.folder) / self.name if given.folder else None
                 if given.secure_aggregation:
-                    self.world.num_starts += 1
-                    self.masker = Masker(SIZE, np.random.default_rng([task.client + 1, self.world.num_starts]).bytes)
+                    self.cluster.num_starts += 1
+                    self.masker = Masker(SIZE, np.random.default_rng([task.client + 1, self.cluster.num_starts]).bytes)
                 self.exchange, self.server = UpdateCodec(given, SIZE, SIZE, task.client + 1), Aggregation(given, SIZE, task.role)
                 num_examples = examples(task.client) if task.client >= 0 else 0
                 prepared = Prepared(number=task.number, num_parameters=SIZE, num_examples=num_examples)
                 prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
                 if task.role not in {"root", "observer"}:
                     return prepared
-                prepared = msgspec.structs.replace(prepared, initial_loss=self.world.test_loss(np.zeros(SIZE)))
+                prepared = msgspec.structs.replace(prepared, initial_loss=self.cluster.test_loss(np.zeros(SIZE)))
                 base = BASE if given.clients_need_base else None
                 prepared = msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base)
                 if task.role != "root" or self.folder is None:
@@ -178,12 +178,12 @@ class Node(Ports):
                 assert self.exchange is not None
                 start, *base = unpack(task.weights).tensors
                 self.base_digest = hash_vector(base[0]) if base else self.base_digest
-                if self.world.job.clients_need_base and not self.base_digest:
+                if self.cluster.job.clients_need_base and not self.base_digest:
                     return TrainingResult(error="no base")
-                part = (self.client + order.copy) % self.world.job.data.num_clients
+                part = (self.client + order.copy) % self.cluster.job.data.num_clients
                 update = self._update(start, order.tau, part)
-                self.world.updates.append((order.round, self.name, update))
-                if self.world.job.secure_aggregation:
+                self.cluster.updates.append((order.round, self.name, update))
+                if self.cluster.job.secure_aggregation:
                     written = EncodedUpdate(payload=self.masker.mask(update, order.round, order.sealed))
                 else:
                     written = self.exchange.write(update, None, number=order.round, sent_round=task.sent_round)
@@ -201,7 +201,7 @@ class Node(Ports):
                 )
             case Decode():
                 assert self.exchange is not None
-                decoded = read_masked(task, SIZE) if self.world.job.secure_aggregation else self.exchange.read(task)
+                decoded = read_masked(task, SIZE) if self.cluster.job.secure_aggregation else self.exchange.read(task)
                 self.read.append(decoded)
                 return decoded
             case Unmask():
@@ -210,12 +210,12 @@ class Node(Ports):
                 assert self.server is not None
                 assert self.exchange is not None
                 combined = self.server.combine(task, self.folder)
-                self.world.trajectory.append((self.name, combined.weights))
+                self.cluster.trajectory.append((self.name, combined.weights))
                 return Aggregated(weights=combined.weights, epsilon=combined.epsilon)
             case Encode():
                 return self.exchange.write(task.weights - task.start, None, number=task.round, sent_round=task.sent_round)
             case Evaluate():
-                return Evaluated(accuracy=0.5, test_loss=self.world.test_loss(task.weights))
+                return Evaluated(accuracy=0.5, test_loss=self.cluster.test_loss(task.weights))
             case AnswerMasking():
                 return MaskingAnswered(message=self.masker.answer(task.message))
             case GossipSteps():
@@ -224,12 +224,12 @@ class Node(Ports):
                     state = receive(state, message)
                 weights = state.vector.copy()
                 for _ in range(task.tau):
-                    weights -= self.world.job.local.learning_rate * (weights - self.world.optimum(self.client))
+                    weights -= self.cluster.job.local.learning_rate * (weights - self.cluster.optimum(self.client))
                 loss = float(np.square(state.vector - optimum(self.client)).sum() / 2)
                 return GossipDone(state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S)
             case Assess():
-                self.world.trajectory.append((self.name, compute_consensus(task.states)))
-                self.world.mass.append(sum(state.weight for state in task.states))
+                self.cluster.trajectory.append((self.name, compute_consensus(task.states)))
+                self.cluster.mass.append(sum(state.weight for state in task.states))
                 return Evaluated(accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
             case Save():
                 if self.folder is not None and self.server is not None:
@@ -239,7 +239,7 @@ class Node(Ports):
                 return None
 
 
-class World:
+class Cluster:
     """Nodes by name, each with the name of the upstream node."""
 
     def __init__(self, given: FitJob, upstreams: dict[str, str]) -> None:
@@ -371,7 +371,7 @@ class World:
         self.at(self.now_s + takes_s, finish)
 
 
-def flat_world(given: FitJob) -> World:
+def flat_cluster(given: FitJob) -> Cluster:
     """A cloud, one edge that relays or averages, and the job's devices below it."""
     devices = {f"device-{index}": "edge-0" for index in range(given.data.num_clients)}
-    return World(given, {"cloud": "", "edge-0": "cloud", **devices})
+    return Cluster(given, {"cloud": "", "edge-0": "cloud", **devices})

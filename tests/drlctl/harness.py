@@ -19,7 +19,7 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, TrainingConfig
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
@@ -73,16 +73,16 @@ from tests.runtime.protocol_helpers import make_device, tiny_manifest
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 
 
-def make_pair(varied_share: float = 0.0) -> Pair:
+def make_pair(varied_share: float = 0.0) -> ProfiledScenario:
     """By default without varied episodes, so that another link is drift.
 
-    Its bursts are tiny and so dense that no load is drift, because a real daemon gets the world's requests as fast as they are computed.
+    Its bursts are tiny and so dense that no load is drift, because a real daemon gets the harness's requests as fast as they are computed.
     """
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=RATE_BYTES_PER_S), delay_s=DELAY_S)
     wan = LinkConfig(rate=ConstantRate(bytes_per_s=2_500_000), delay_s=0.0275)
     scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan), training=TrainingConfig(varied_share=varied_share))
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3e6, burst_s=1e-6))
-    return Pair(scenario, make_profile(scenario))
+    return ProfiledScenario(scenario, make_profile(scenario))
 
 
 @lru_cache
@@ -128,7 +128,7 @@ Exchange = Callable[[Message, float], list[tuple[Message, Payload]]]
 
 
 @dataclass
-class World:
+class Harness:
     """Has 20 requests a second, and sends a report after each five.  It follows rollouts with the device's own code."""
 
     exchange: Exchange
@@ -223,13 +223,13 @@ class World:
         return summarise_outcome(self.number, outcome), origin
 
 
-def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, World]:
+def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, Harness]:
     supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), recorder=recorder)
     supervisor.loaded.scenario = parse_site_config(f"site.max_drift = {max_drift}")
     return supervisor, device_of(supervisor, b"first")
 
 
-def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None = None) -> World:
+def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None = None) -> Harness:
     sender = Sender(connection, holder)
 
     def exchange(message: Message, at_s: float) -> list[tuple[Message, Payload]]:
@@ -240,10 +240,10 @@ def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None =
         supervisor.read(sender, message, at_s)
         return [(supervisor.make_rollout(sender), NO_PAYLOAD)]
 
-    return World(exchange)
+    return Harness(exchange)
 
 
-def device_on(asker: Asker) -> World:
+def device_on(asker: Asker) -> Harness:
     """A device of a running daemon."""
 
     def exchange(message: Message, _: float) -> list[tuple[Message, Payload]]:
@@ -256,7 +256,7 @@ def device_on(asker: Asker) -> World:
         asker.send(to_frames(Ping(sequence=1)))
         return list(itertools.takewhile(lambda answer: not isinstance(answer[0], Pong), iter(asker.receive_sealed, None)))
 
-    return World(exchange)
+    return Harness(exchange)
 
 
 def share_on(place: str, ended: list[Ended]) -> float:

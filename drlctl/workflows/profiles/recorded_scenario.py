@@ -1,7 +1,7 @@
 """Build a scenario that replays a site's recorded requests: its devices and edges, and traces of their arrivals and links.
 
-A `Timeline` holds the requests of one device.  From the timelines, `fit_site_world` (training/measured_site.py) gets the workload with
-`replay_arrivals`, and the nodes and links with `replay_topology`.  `keep_world` saves a world, which is a scenario with its profile.
+A `Timeline` holds the requests of one device.  From the timelines, `fit_site_scenario` (training/measured_site.py) gets the workload with
+`replay_arrivals`, and the nodes and links with `replay_topology`.  `keep_scenario` saves a scenario, which is a scenario with its profile.
 
 Any device can report anything, so each figure is held within the limits of a scenario.
 """
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from drlctl.controller.recorder import Recorded
 from drlctl.envs.arrivals import DEVICE_HEADER
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
@@ -281,15 +281,15 @@ def _name_node(machine: str) -> str:
     return f"n-{re.sub('[^a-z0-9]', '-', machine.lower())[:22]}-{hashlib.sha256(machine.encode()).hexdigest()[:6]}"
 
 
-def keep_world(world: Pair, folder: Path) -> Pair:
-    """Write scenario.toml, its traces and profile.json into a folder, which may then be moved.  Returns that world.  Raises OSError."""
+def keep_scenario(profiled: ProfiledScenario, folder: Path) -> ProfiledScenario:
+    """Write scenario.toml, its traces and profile.json into a folder, which may then be moved.  Returns that scenario.  Raises OSError."""
     kept = RunFolder(folder)
     folder.mkdir(parents=True, exist_ok=True)
-    save_profile(world.profile, kept.profile)
-    text = msgspec.json.encode(replace(world.scenario, profile=kept.profile.name))
+    save_profile(profiled.profile, kept.profile)
+    text = msgspec.json.encode(replace(profiled.scenario, profile=kept.profile.name))
     # Copy each trace, and replace its path by its bare name wherever the scenario has it.
-    for path in {*list_named_files(world.scenario.topology), *list_named_files(world.scenario.workload)}:
+    for path in {*list_named_files(profiled.scenario.topology), *list_named_files(profiled.scenario.workload)}:
         shutil.copy(path, folder)
         text = text.replace(msgspec.json.encode(path), msgspec.json.encode(Path(path).name))
     kept.save_scenario(msgspec.json.decode(text, type=Scenario))
-    return Pair(kept.load_scenario(), world.profile)
+    return ProfiledScenario(kept.load_scenario(), profiled.profile)

@@ -13,7 +13,7 @@ from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.ranges import compute_shortest_gap_s
 from drlctl.envs.cost.speeds import TierSpeed
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.variation import scale_background
@@ -26,7 +26,7 @@ from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
-from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
+from drlctl.workflows.profiles.recorded_scenario import Timeline, keep_scenario, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -56,13 +56,13 @@ def requests_at(times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: b
     return [replace(one, at_s=float(at_s)) for at_s in times_s]
 
 
-def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] = ()) -> Pair:
-    """The world of some devices, of which the first is the usual one."""
+def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] = ()) -> ProfiledScenario:
+    """The scenario of some devices, of which the first is the usual one."""
     described = restrict_to_profile(load_scenario("local", settings=settings), REFERENCE)
     devices = [Timeline(requests) for requests in recorded]
     topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
     scenario = replace(described, topology=topology, workload=replay_arrivals(described.workload, devices, folder))
-    return Pair(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
+    return ProfiledScenario(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
 
 
 def find_outage_share(link: LinkConfig | None) -> float:
@@ -70,22 +70,22 @@ def find_outage_share(link: LinkConfig | None) -> float:
     return float(np.mean([draw_trace(link.rate, seed, "uplink", "up") == FLOOR_BYTES_PER_S for seed in range(20)]))
 
 
-def draw_gaps_s(world: Pair, device: int = 0) -> np.ndarray:
-    return np.diff(draw_requests(world.scenario.workload, 1, 1, device).arrival_s)
+def draw_gaps_s(profiled: ProfiledScenario, device: int = 0) -> np.ndarray:
+    return np.diff(draw_requests(profiled.scenario.workload, 1, 1, device).arrival_s)
 
 
-def test_the_world_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path: Path) -> None:
-    world = measure(tmp_path, requests_at(STEADY_S, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04))
-    link = derive_hardware(*world).links["uplink"]
+def test_the_scenario_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path: Path) -> None:
+    profiled = measure(tmp_path, requests_at(STEADY_S, uplink__rate_bytes_per_s=2e5, uplink__delay_s=0.04))
+    link = derive_hardware(*profiled).links["uplink"]
     assert (link.rate_bytes_per_s, link.delay_s, link.emulated) == (pytest.approx(2e5), 0.04, False)
-    assert draw_gaps_s(world) == pytest.approx(0.2)
-    assert world.scenario.workload.deadline_s == 0.5
+    assert draw_gaps_s(profiled) == pytest.approx(0.2)
+    assert profiled.scenario.workload.deadline_s == 0.5
 
 
 def test_bursts_stay_and_are_no_drift_and_a_night_is_shortened(tmp_path: Path) -> None:
-    world = measure(tmp_path, requests_at([*np.arange(100) / 50, *np.arange(100) + 36_000]))
-    assert set(draw_gaps_s(world).round(3)) == {0.02, 1.0, 10.0}
-    assert compute_shortest_gap_s(world.scenario) <= 0.02
+    profiled = measure(tmp_path, requests_at([*np.arange(100) / 50, *np.arange(100) + 36_000]))
+    assert set(draw_gaps_s(profiled).round(3)) == {0.02, 1.0, 10.0}
+    assert compute_shortest_gap_s(profiled.scenario) <= 0.02
 
 
 def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> None:
@@ -100,9 +100,9 @@ def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> Non
 @pytest.mark.parametrize("cause", ["lost", "stalled"])
 def test_an_outage_is_in_the_trace(tmp_path: Path, cause: str) -> None:
     during = requests_at(STEADY_S[100:150], has_edge=cause != "lost", uplink__overdue_s=0.3 * (cause == "stalled"))
-    world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + requests_at(STEADY_S[150:]))
-    assert find_outage_share(world.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
-    assert draw_gaps_s(world) == pytest.approx(0.2)
+    profiled = measure(tmp_path, requests_at(STEADY_S[:100]) + during + requests_at(STEADY_S[150:]))
+    assert find_outage_share(profiled.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
+    assert draw_gaps_s(profiled) == pytest.approx(0.2)
 
 
 def test_an_outage_lasts_from_the_first_failed_offload_until_waiting_requests_are_decided(tmp_path: Path) -> None:
@@ -116,10 +116,10 @@ def test_an_outage_lasts_from_the_first_failed_offload_until_waiting_requests_ar
 
 
 def test_each_device_has_its_own_speed_link_and_arrivals(tmp_path: Path) -> None:
-    world = measure(tmp_path, requests_at(STEADY_S, 4.0), requests_at(STEADY_S * 3, 8.0, uplink__delay_s=0.1))
-    groups = world.scenario.topology.devices.values()
+    profiled = measure(tmp_path, requests_at(STEADY_S, 4.0), requests_at(STEADY_S * 3, 8.0, uplink__delay_s=0.1))
+    groups = profiled.scenario.topology.devices.values()
     assert [(group.time_factor, group.uplink and group.uplink.delay_s) for group in groups] == [(1.0, 0.01), (2.0, 0.1)]
-    assert [draw_gaps_s(world, device).mean() for device in (0, 1)] == pytest.approx([0.2, 0.6])
+    assert [draw_gaps_s(profiled, device).mean() for device in (0, 1)] == pytest.approx([0.2, 0.6])
 
 
 def test_each_edge_has_its_own_speed_and_outages_and_the_cloud_is_no_edge(tmp_path: Path) -> None:
@@ -136,21 +136,21 @@ def test_each_edge_has_its_own_speed_and_outages_and_the_cloud_is_no_edge(tmp_pa
     assert find_outage_share(topology.cloud_uplink) == find_outage_share(topology.uplink) == 0
 
 
-def test_absurd_reports_still_give_a_world(tmp_path: Path) -> None:
+def test_absurd_reports_still_give_a_scenario(tmp_path: Path) -> None:
     absurd = requests_at([0.0] * 50, 1e5, uplink__rate_bytes_per_s=1e300, uplink__delay_s=1e300)
     assert measure(tmp_path, requests_at(STEADY_S), absurd).scenario.topology.num_devices == 2
 
 
 @pytest.mark.slow
-def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cloud(tmp_path: Path) -> None:
+def test_a_kept_scenario_can_be_moved_and_both_simulators_have_its_outage_and_no_cloud(tmp_path: Path) -> None:
     requests = requests_at(STEADY_S[:50], 2.0) + requests_at(STEADY_S[50:80], 2.0, has_edge=False)
-    world = measure(tmp_path, requests)
-    sim = VectorSim(*world, 1, pool_size=1)
+    profiled = measure(tmp_path, requests)
+    sim = VectorSim(*profiled, 1, pool_size=1)
     sim.reset(range(1))
     seen = (sim.step(np.zeros(1, np.int64)).raw for _ in range(70))
     assert {(raw.edge_reachable[0], raw.cloud_reachable[0]) for raw in seen} == {(1, 0), (0, 0)}
 
-    keep_world(world, tmp_path / "run")
+    keep_scenario(profiled, tmp_path / "run")
     env = make_sim((tmp_path / "run").rename(tmp_path / "moved") / "scenario.toml")
     env.reset(seed=0)
     views = []

@@ -1,6 +1,6 @@
-"""Build the world (scenario and profile) in which a site's policy learns tau: one usual device, beside the model's last training job.
+"""Build the scenario (scenario and profile) in which a site's policy learns tau: one usual device, beside the model's last training job.
 
-site_tau.py calls `build_job_world`, which has these steps:
+site_tau.py calls `build_job_scenario`, which has these steps:
 
 1. Read the model's last job (site_job.py).
 2. Get a profile of the job, which predicts its times and its loss for any tau.  The profile is kept from an earlier call, or fitted to
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from drlctl.console.output import note
 from drlctl.envs.job_config import TAUS, JobConfig, check_beside, make_fixed_tau
-from drlctl.envs.pairing import Pair
+from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import DrlctlError, InvalidInput
 from drlctl.runtime.host.progress import Progress
@@ -47,13 +47,15 @@ UNREACHABLE_ACCURACY = 2.0
 """A target accuracy that no job reaches.  With a target, each round waits for the evaluation of the last, as if tau were decided."""
 
 
-def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
-    """Add the last job of its model to a site's world; None if the model has had no job.  Prints what is measured and what is assumed.
+def build_job_scenario(
+    site: Path, profiled: ProfiledScenario, config: JobConfig, progress: Progress, *, may_measure: bool
+) -> ProfiledScenario | None:
+    """Add the last job of its model to a site's scenario; None if the model has had no job.  Prints what is measured and what is assumed.
 
     `may_measure`: whether the devices may train in short runs.  If not, the measurements of an earlier call are used, if there are any.
     Raises InvalidInput for a job that the simulator does not model, or that has too few rounds.
     """
-    scenario, profile = world
+    scenario, profile = profiled
     last = read_site_job(site, scenario.model)
     if last is None:
         return None
@@ -107,7 +109,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
         fit=fit,
         job=config,
     )
-    return Pair(beside, replace(profile, job=replace(measured, digest=hash_job(fit))))
+    return ProfiledScenario(beside, replace(profile, job=replace(measured, digest=hash_job(fit))))
 
 
 def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
