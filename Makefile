@@ -63,7 +63,7 @@ mac: $(STAMP)  ## the tests of sites in an imitation of macOS, which hides what 
 	@echo "== pytest without the facilities of Linux $(ARGS)"
 	@PYTHONPATH=$(CURDIR)/tests/without_linux $(BIN)/python -m pytest tests/drlctl/site tests/drlctl/operate $(ARGS)
 
-arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the answers; needs Debian 12 and QEMU
+arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the responses; needs Debian 12 and QEMU
 	@echo "== installing the emulated device"
 	@scripts/arm.sh
 	@DRLCTL_TEST_ARM=$(CURDIR)/$(VENV)/arm/python $(BIN)/python -m pytest --capture=no tests/test_arm.py

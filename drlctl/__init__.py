@@ -27,9 +27,9 @@ if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
     from drlctl.agents.wrappers.function import as_policy
     from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, sweep, train, up
-    from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
     from drlctl.client.onnx.session import InferenceSession, patch_onnxruntime
+    from drlctl.client.responses import DeadlineMissed, InferenceResponse, Overloaded, RequestFailed
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
@@ -46,7 +46,7 @@ __all__ = [
     "load_scenario", "load_policy", "load_summary", "Scenario",
     "make_sb3_vec", "make_live_devices", "make_pettingzoo", "score_task",
     "InferenceSession", "patch_onnxruntime",
-    "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
+    "Client", "AsyncClient", "InferenceResponse", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
     "DrlctlError", "InvalidInput", "PeerLost",
 ]  # fmt: skip
@@ -63,7 +63,7 @@ _MODULES = {
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
-    "drlctl.client.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
+    "drlctl.client.responses": ("InferenceResponse", "DeadlineMissed", "Overloaded", "RequestFailed"),
     "drlctl.client.client": ("AsyncClient", "Client"),
     "drlctl.client.onnx.session": ("InferenceSession", "patch_onnxruntime"),
 }

@@ -60,7 +60,7 @@ def add_model(target: str | Path, **options: Any) -> str:
     """Add an ONNX file, hf://OWNER/NAME or package.module:factory, as `drlctl models add` does, and return the model's name.
 
     `options`: `name`, `data`, `unlabelled`, `example`, `weights`, `shape`, `variants`, and settings such as `fit`, `mean`, `std`,
-    `colours`, `answer` or `classes` (a list).  Raises InvalidConfig for these, InvalidDataset, InvalidModel and MissingExtra.
+    `colours`, `prediction_type` or `classes` (a list).  Raises InvalidConfig for these, InvalidDataset, InvalidModel and MissingExtra.
     """
     given = list(options)
     settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}

@@ -143,7 +143,7 @@ def price(objective: Objective, quantities: Quantities[Any]) -> Any:
 
 
 def price_miss(objective: Objective, deadline_s: float) -> float:
-    """The price of a request without an answer: a latency of the whole deadline, a miss and an error.  Other terms do not count.
+    """The price of a request without a prediction: a latency of the whole deadline, a miss and an error.  Other terms do not count.
 
     Callers use it as a unit, for example for the prices of goals, and divide by it.  So it is 1 if all three weights are 0.
     """
@@ -195,7 +195,7 @@ class OutcomeQuantities:
     """Quantities of one request that has ended, live or simulated."""
 
     def __init__(self, outcome: Outcome, wrong: float | None = None) -> None:
-        """`wrong`: probability that the answer is wrong; None compares it with the label, and counts it as right without one."""
+        """`wrong`: probability that the prediction is wrong; None compares it with the label, and counts it as right without one."""
         self._outcome = outcome
         self._wrong = float(outcome.correct is False) if wrong is None else wrong
         self._failed = outcome.status not in ANSWERED
@@ -206,13 +206,13 @@ class OutcomeQuantities:
 
     @property
     def miss(self) -> float:
-        """1 if the request failed or its answer came after the deadline, else 0."""
+        """1 if the request failed or its prediction came after the deadline, else 0."""
         outcome = self._outcome
         return float(is_miss(outcome.status, outcome.latency_s, outcome.deadline_s))
 
     @property
     def error(self) -> float:
-        """1 if the request failed, else the probability that its answer is wrong."""
+        """1 if the request failed, else the probability that its prediction is wrong."""
         return 1.0 if self._failed else self._wrong
 
     @property

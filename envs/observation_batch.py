@@ -87,8 +87,8 @@ class RawState:
     # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
-    uplink_answer_s = _RawField()
-    wan_answer_s = _RawField()
+    uplink_response_s = _RawField()
+    wan_response_s = _RawField()
     uplink_delay_s = _RawField()
     wan_delay_s = _RawField()
     cloud_backlog_s = _RawField()
@@ -248,8 +248,8 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
     values = (
         device.backlog_s,
         observation.arrival_rate_per_s,
-        uplink.answer_s and uplink.expect_answer_s(observation.answer_bytes),
-        wan.answer_s and wan.expect_answer_s(observation.answer_bytes),
+        uplink.response_s and uplink.expect_response_s(observation.response_bytes),
+        wan.response_s and wan.expect_response_s(observation.response_bytes),
         uplink.delay_s,
         wan.delay_s,
         cloud.backlog_s,

@@ -101,7 +101,7 @@ def _draw_node(axes: Axes, left: float, tier: str, observation: Observation | No
     axes.add_patch(
         Rectangle((left, 0.6), 1.4, 1.3, facecolor="white", edgecolor=BUSY if computes else SOFT, linewidth=2.5 if computes else 1)
     )
-    axes.text(left + 0.1, 1.62, tier if reachable else f"{tier}: no answer", color=INK, fontsize=10)
+    axes.text(left + 0.1, 1.62, tier if reachable else f"{tier}: no prediction", color=INK, fontsize=10)
     axes.text(left + 0.1, 1.3, f"stages {stages[0]}-{stages[1]}" if computes else "", color=BUSY, fontsize=8)
     backlog_s = node.backlog_s if node is not None else 0.0
     axes.add_patch(Rectangle((left + 0.1, 0.75), 1.2, 0.15, facecolor=IDLE))

@@ -107,7 +107,7 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     example: np.ndarray
     """int64 [R], index of the input image in the split."""
     perturbed: np.ndarray
-    """bool [R], whether the image is perturbed.  The simulators use the answers for the unperturbed image."""
+    """bool [R], whether the image is perturbed.  The simulators use the predictions for the unperturbed image."""
 
 
 _REQUEST_SALT = 11

@@ -1,4 +1,4 @@
-"""Send an image to the running system of `drlctl up`, and print the answers with their decisions."""
+"""Send an image to the running system of `drlctl up`, and print the responses with their decisions."""
 
 import argparse
 from pathlib import Path
@@ -11,7 +11,7 @@ arguments = parser.parse_args()
 
 with drlctl.Client() as client:
     for _ in range(5):
-        answer = client.infer(arguments.image)
-        outcome = answer.outcome
+        response = client.infer(arguments.image)
+        outcome = response.outcome
         decision = outcome.decision.label() if outcome.decision else "none"
-        print(f"answer {answer.answer}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")
+        print(f"answer {response.prediction}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")

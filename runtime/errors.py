@@ -24,7 +24,7 @@
     |       `-- RoundFailed                  too few clients completed a training round
     |-- MissingExtra                69   an optional part of drlctl is not installed (also an ImportError)
     |-- NoDecision (agents/policy.py)    a policy has no decision for an observation; the fallback decides
-    |-- RequestFailed (drlctl/client/answers.py)    a client's request ended without an answer
+    |-- RequestFailed (drlctl/client/responses.py)    a client's request ended without a response
     `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop ended
         |-- OutOfMemory                  this host has too little memory for an input (also a MemoryError)
         `-- NotStored                    a file does not fit on this host's disk, or into the space allowed for such files

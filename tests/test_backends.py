@@ -42,9 +42,9 @@ def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path:
 
         def ask() -> str:
             x = rng.standard_normal((1, 3, 16, 16), np.float32)
-            answer = client.infer(x, deadline_s=20)
-            np.testing.assert_allclose(answer.tensors["y"], x.mean(axis=(2, 3)), atol=1e-5)
-            return answer.computed_on
+            response = client.infer(x, deadline_s=20)
+            np.testing.assert_allclose(response.tensors["y"], x.mean(axis=(2, 3)), atol=1e-5)
+            return response.computed_on
 
         def read_problems() -> str:
             ask()

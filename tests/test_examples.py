@@ -112,7 +112,7 @@ def test_plot_run(tmp_path: Path) -> None:
 
 @pytest.mark.live
 def test_ask_system(tmp_path: Path, digits_model: Path) -> None:
-    """Five answers of a running system."""
+    """Five responses of a running system."""
     with up(tmp_path, "local"):
         lines = run_example("ask_system").splitlines()
     assert len(lines) == 5

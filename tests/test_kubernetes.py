@@ -144,7 +144,7 @@ class Device:
             return f"{status}: {text}"
 
         response = json.loads(text)
-        is_blue = response["answer"] == "2"
+        is_blue = response["prediction"] == "2"
         return response["parameters"]["computed_on"] if is_blue else f"wrong: {text}"
 
 

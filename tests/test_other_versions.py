@@ -33,7 +33,7 @@ from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller
 from tests.drlctl.bundles import make_bundle
-from tests.drlctl.processes import ANSWER_LIMIT_S, asker, daemon, until
+from tests.drlctl.processes import RESPONSE_LIMIT_S, asker, daemon, until
 from tests.runtime.node.test_process import config, serving
 from tests.runtime.protocol_helpers import tiny_manifest
 
@@ -121,9 +121,9 @@ def test_clients_and_commands_are_told_to_upgrade() -> None:
         with Session(context, address) as session, pytest.raises(OtherVersion, match=sentence):
             session.status()
         with contextlib.closing(Multiplexer(lambda: address)) as client, pytest.raises(OtherVersion, match=sentence):
-            client.send(Submit(request_id=0, model="m", deadline_s=ANSWER_LIMIT_S), NO_PAYLOAD, time.perf_counter()).result()
+            client.send(Submit(request_id=0, model="m", deadline_s=RESPONSE_LIMIT_S), NO_PAYLOAD, time.perf_counter()).result()
         with contextlib.closing(Questions(context, {"edge": address})) as questions:
-            assert questions.ask(ANSWER_LIMIT_S).problems[0].startswith(sentence)
+            assert questions.ask(RESPONSE_LIMIT_S).problems[0].startswith(sentence)
 
 
 @pytest.mark.timed
@@ -211,7 +211,7 @@ def test_a_bundle_that_uses_something_new_asks_for_an_upgrade(path: str, value: 
         open_bundle(newer_bundle(path, value), Path())
 
 
-def test_a_newer_model_works_unless_the_new_field_may_change_its_answers() -> None:
+def test_a_newer_model_works_unless_the_new_field_may_change_its_responses() -> None:
     manifest = tiny_manifest()
     data = msgspec.json.encode(manifest)
     assert parse_manifest(msgspec.json.encode(with_field(data, "reading.new", False)), "it").version == manifest.version

@@ -120,8 +120,8 @@ def test_the_readme_and_each_next_line(reader: Reader) -> None:
         if command not in reader.outputs:
             reader.run(command)
     reader.run("drlctl infer photo.jpg")  # `drlctl up` prints this next command only on a terminal
-    answers = [output for command, output in reader.outputs.items() if "photo.jpg" in command]
-    assert [re.search(r"(?:answer|prediction)\W+(\w+)", output)[1] for output in answers] == ["green", "green"]
+    responses = [output for command, output in reader.outputs.items() if "photo.jpg" in command]
+    assert [re.search(r"(?:response|prediction)\W+(\w+)", output)[1] for output in responses] == ["green", "green"]
 
 
 @pytest.mark.skipif("DRLCTL_PAGES" not in os.environ, reason="`make pages` runs it")

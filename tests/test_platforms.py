@@ -148,7 +148,7 @@ def test_nodes_say_what_they_need(python: Python, command: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.live
-def test_the_client_gets_an_answer(python: Python, digits_model: Path) -> None:
+def test_the_client_gets_a_response(python: Python, digits_model: Path) -> None:
     with launch_nodes(Topology(), digits_model) as nodes:
         done = python("-m", "drlctl", "infer", str(SEVEN), "--address", nodes.device_address, "--deadline", "60", "--json")
     assert '"ok"' in done.stdout

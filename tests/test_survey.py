@@ -77,7 +77,7 @@ def run(run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> R
 
 
 def load_records() -> dict[str, list[Record]]:
-    """The requests of the only run, by policy.  All have an answer."""
+    """The requests of the only run, by policy.  All have a response."""
     (folder,) = Path("runs").iterdir()
     records = read_records(folder / "records.jsonl")
     assert not [record for record in records if record.failed]

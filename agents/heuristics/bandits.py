@@ -103,7 +103,7 @@ class LinUCB(Bandit):
         return self.take(observation, values, features.mask[0], xs, predicted)
 
     def observe(self, outcome: Outcome) -> None:
-        """Learn the difference between cost and prediction.  An answer counts as wrong with the decision's expected error."""
+        """Learn the difference between cost and prediction.  A prediction counts as wrong with the decision's expected error."""
         if (remembered := self.open.pop(outcome.request_id, None)) is not None:
             decided, x, predicted = remembered
             cost = float(price(self.cost_model.objective, OutcomeQuantities(outcome, float(self._error[decided]))))

@@ -9,7 +9,7 @@ requests wait if all of them go there.  Fewer of them do, which is a reason for 
 long, the delay lasts longer, which is a reason for a larger one.  `agents/tuning/queue_factors.py` finds the best factors for a scenario,
 which `queue-price-tuned` uses.
 
-The price of a second includes the misses and the worse answers that a delay causes (envs/cost/delay_price.py).
+The price of a second includes the misses and the worse predictions that a delay causes (envs/cost/delay_price.py).
 
 If devices share servers, it also adds the price of the time that the others lose (envs/cost/fleet_price.py).
 

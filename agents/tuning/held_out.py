@@ -67,7 +67,7 @@ class HeldOut:
         return self._sim.cost_model
 
     def costs(self, choose: ActionSelector) -> NDArray[np.float64]:
-        """Mean cost per request of each episode, [episodes].  Wrong answers count by their measured probability.
+        """Mean cost per request of each episode, [episodes].  Wrong predictions count by their measured probability.
 
         The reward for a training job's progress is subtracted, which can make a cost negative.
         """

@@ -85,20 +85,20 @@ def stock(photos: Path, work: Path, per_product: int | None) -> int:
 
 
 class Asked(NamedTuple):
-    """A request, and the device's answer or what curl says."""
+    """A request, and the device's response or what curl says."""
 
     began_s: float
     ended_s: float
     image: Path
-    answer: dict[str, Any]
+    response: dict[str, Any]
 
     @property
     def is_answered(self) -> bool:
-        return "answer" in self.answer
+        return "prediction" in self.response
 
     @property
     def is_right(self) -> bool:
-        return self.answer.get("answer") == self.image.parent.name
+        return self.response.get("prediction") == self.image.parent.name
 
 
 class Traffic(NamedTuple):
@@ -108,7 +108,7 @@ class Traffic(NamedTuple):
     sent_bytes: int
     """In all TCP segments, without their headers, as the kernel has counted them."""
     request_bytes: int
-    """Of these, the requests that the device has offloaded, as their answers say."""
+    """Of these, the requests that the device has offloaded, as their responses say."""
 
 
 class Till(threading.Thread):
@@ -138,7 +138,7 @@ class Till(threading.Thread):
         (link,) = json.loads(subprocess.check_output(self._on_host("ip", "-json", "-stats", "link", "show", "far")))
         header_bytes = 52 + (14 if link["link_type"] == "ether" else 0)  # IP, TCP with time stamps, and Ethernet
         sent = link["stats64"]["tx"]
-        offloaded = sum(one.answer["parameters"]["uplink_bytes"] for one in self.asked if one.is_answered)
+        offloaded = sum(one.response["parameters"]["uplink_bytes"] for one in self.asked if one.is_answered)
         return Traffic(time.monotonic(), sent["bytes"] - header_bytes * sent["packets"], offloaded)
 
     def run(self) -> None:
@@ -219,8 +219,8 @@ def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till], fit_options: S
 def about_requests(seen: Seen) -> dict[str, bool]:
     """Statement -> whether it is true."""
     asked = [*seen.before, *seen.during, *seen.after]
-    failures = Counter(str(one.answer) for one in asked if not one.is_answered)
-    places = Counter(one.answer["parameters"]["computed_on"] for one in asked if one.is_answered)
+    failures = Counter(str(one.response) for one in asked if not one.is_answered)
+    places = Counter(one.response["parameters"]["computed_on"] for one in asked if one.is_answered)
     took_s = sorted(one.ended_s - one.began_s for one in seen.during)
     print(f"computed on: {dict(places)}; failures: {dict(failures.most_common(5))}")
     print(f"during job and release, curl took {took_s[len(took_s) // 2]:.2f} s in the median, and at most {took_s[-1]:.2f} s")

@@ -70,13 +70,13 @@ def export(network: nn.Module, example: torch.Tensor) -> StagedGraph:
 def measure(model: onnx.ModelProto, test: Examples) -> tuple[list[float], float]:
     """Accuracy of each exit, and the median seconds of one image through all exits."""
     session = open_trial_session(model)
-    answers, seconds = [], []
+    predictions, seconds = [], []
     for image in test.images:
         started_at_s = time.perf_counter()
         logits = session.run(None, {"image": image})
         seconds.append(time.perf_counter() - started_at_s)
-        answers.append([branch.argmax() for branch in logits])
-    correct = np.array(answers) == test.labels[:, None]
+        predictions.append([branch.argmax() for branch in logits])
+    correct = np.array(predictions) == test.labels[:, None]
     return correct.mean(axis=0).tolist(), float(np.median(seconds))
 
 

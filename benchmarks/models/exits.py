@@ -1,4 +1,4 @@
-"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's answers.
+"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's predictions.
 
     python -m benchmarks.models.exits WEIGHTS IMAGES
 

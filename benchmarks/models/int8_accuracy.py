@@ -25,7 +25,7 @@ from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 NUM_IMAGES = 1500
-"""Of each part.  With 97 % equal answers, the standard error of a difference in accuracy is then below half a point."""
+"""Of each part.  With 97 % equal predictions, the standard error of a difference in accuracy is then below half a point."""
 
 
 def run(spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None = None) -> dict[str, float]:

@@ -1,7 +1,7 @@
 """ONNX's own operator tests through `models add` and the engine of the nodes.
 
 A test counts if its tensors are numeric or boolean, and if ONNX Runtime passes it.  It is served if the model is added and answers.
-The answer must pass the test too, without a cut and at each one.
+The prediction must pass the test too, without a cut and at each one.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def operator_tests() -> list[Any]:
 
 
 def judge(test: Any, folder: Path) -> Verdict:
-    """Add the test's model, with its files in an empty folder, and compare its answers."""
+    """Add the test's model, with its files in an empty folder, and compare its predictions."""
     inputs, expected = ([_array(value) for value in values] for values in test.data_sets[0])
     names = [value.name for value in test.model.graph.input]
     if not all(isinstance(each, np.ndarray) and each.dtype.kind in "biuf" for each in (*inputs, *expected)):
@@ -55,12 +55,14 @@ def judge(test: Any, folder: Path) -> Verdict:
     try:
         engine = Engine(build_spec(add_spec(str(folder / "test.onnx"), ModelOptions(example=str(folder / "example.npz"))), folder))
         end = engine.manifest.num_stages
-        answers = [engine.run("fp32", 0, end, 0, fresh())]
-        answers += [engine.run("fp32", cut, end, 0, engine.run("fp32", 0, cut, None, fresh())) for cut in range(1, end)]
+        predictions = [engine.run("fp32", 0, end, 0, fresh())]
+        predictions += [engine.run("fp32", cut, end, 0, engine.run("fp32", 0, cut, None, fresh())) for cut in range(1, end)]
     except DrlctlError as exc:
         return Verdict("refused", str(exc))
     has_names = engine.manifest.output_names == tuple(value.name for value in test.model.graph.output)
-    return Verdict("served" if has_names and all(_is_right(test, answer, expected) for answer in answers) else "differs", "", end)
+    return Verdict(
+        "served" if has_names and all(_is_right(test, prediction, expected) for prediction in predictions) else "differs", "", end
+    )
 
 
 def _array(value: Any) -> Any:
@@ -80,10 +82,10 @@ def _passes_in_onnx_runtime(test: Any, feed: dict[str, np.ndarray], expected: Se
         return False
 
 
-def _is_right(test: Any, answer: Sequence[np.ndarray], expected: Sequence[np.ndarray]) -> bool:
+def _is_right(test: Any, prediction: Sequence[np.ndarray], expected: Sequence[np.ndarray]) -> bool:
     """As ONNX's own test runner decides it."""
-    return [(one.shape, one.dtype) for one in answer] == [(one.shape, one.dtype) for one in expected] and all(
-        np.allclose(one, other, rtol=test.rtol, atol=test.atol, equal_nan=True) for one, other in zip(answer, expected, strict=True)
+    return [(one.shape, one.dtype) for one in prediction] == [(one.shape, one.dtype) for one in expected] and all(
+        np.allclose(one, other, rtol=test.rtol, atol=test.atol, equal_nan=True) for one, other in zip(prediction, expected, strict=True)
     )
 
 

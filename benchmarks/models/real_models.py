@@ -3,7 +3,7 @@
     pip install -e '.[timm]' sentence-transformers ultralytics nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.models.real_models WORK INPUTS [NAME ...]
 
-WORK keeps the added models and the makers' answers.  docs/reference/networks.md has the result, and describes the folder INPUTS.
+WORK keeps the added models and the makers' predictions.  docs/reference/networks.md has the result, and describes the folder INPUTS.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ NUM_TOKENS = 64
 
 
 class Found(NamedTuple):
-    """A class, an object or a text in an answer."""
+    """A class, an object or a text in a prediction."""
 
     name: str
     values: Any = ()
@@ -52,7 +52,7 @@ class Found(NamedTuple):
 
 
 Ask = Callable[[Any], Any]
-"""Sends a request, and returns drlctl's `Answer`."""
+"""Sends a request, and returns drlctl's `InferenceResponse`."""
 
 
 class Pipeline(NamedTuple):
@@ -90,8 +90,8 @@ class Model(NamedTuple):
 
 
 def our_class(ask: Ask, request: Any) -> list[Found]:
-    answer = ask(request)
-    return [Found(answer.answer, answer.confidence)]
+    prediction = ask(request)
+    return [Found(prediction.prediction, prediction.confidence)]
 
 
 def our_objects(ask: Ask, file: Path) -> list[Found]:
@@ -149,7 +149,7 @@ def text_classes(name: str) -> Pipeline:
 
 
 def embeddings(_path: str) -> Pipeline:
-    """The answer is the nearest of some topics.  The ONNX file leaves the mean over the tokens to the application."""
+    """The prediction is the nearest of some topics.  The ONNX file leaves the mean over the tokens to the application."""
     model = import_module("sentence_transformers").SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
     topics = ["beauty", "errors", "simplicity", "time", "explanations"]
     directions = model.encode(topics)
@@ -269,11 +269,11 @@ def intercepted(path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np
         yield
 
 
-def makers_answers(pipeline: Pipeline, path: str, files: list[Path], folder: Path) -> list[list[Found]]:
-    """The maker's answer to each file.  They are stored in the folder, with some examples for `models add`."""
+def makers_predictions(pipeline: Pipeline, path: str, files: list[Path], folder: Path) -> list[list[Found]]:
+    """The maker's prediction to each file.  They are stored in the folder, with some examples for `models add`."""
     stored = folder / "answers.json"
     if stored.exists():
-        return [[Found(*fields) for fields in answer] for answer in json.loads(stored.read_text())]
+        return [[Found(*fields) for fields in prediction] for prediction in json.loads(stored.read_text())]
     requests = [pipeline.tensors(file) for file in files] if pipeline.tensors else []
 
     def record(inputs: dict[str, np.ndarray], outputs: dict[str, np.ndarray]) -> Any:
@@ -283,15 +283,15 @@ def makers_answers(pipeline: Pipeline, path: str, files: list[Path], folder: Pat
     with ExitStack() as stack:
         if pipeline.ours is None:
             stack.enter_context(intercepted(path, record))
-        answers = [pipeline.maker(file) for file in files]
+        predictions = [pipeline.maker(file) for file in files]
     (folder / "examples").mkdir(parents=True, exist_ok=True)
     if requests:
         np.savez(folder / "examples.npz", **examples(requests))
     else:
         for file in files[:NUM_EXAMPLES]:
             shutil.copy(file, folder / "examples")
-    stored.write_text(json.dumps(answers, default=lambda array: array.tolist()))
-    return answers
+    stored.write_text(json.dumps(predictions, default=lambda array: array.tolist()))
+    return predictions
 
 
 def examples(requests: list[dict[str, np.ndarray]], number: int = NUM_EXAMPLES) -> dict[str, Any]:
@@ -315,10 +315,10 @@ def running(directory: str, num_stages: int) -> Iterator[Ask]:
 
         def ask(request: Any) -> Any:
             wanted = next(cuts)
-            answer = client.infer(request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True)
-            assert answer.outcome.decision is not None
-            assert answer.outcome.decision.cuts == wanted, answer.outcome
-            return answer
+            prediction = client.infer(request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True)
+            assert prediction.outcome.decision is not None
+            assert prediction.outcome.decision.cuts == wanted, prediction.outcome
+            return prediction
 
         yield ask
 
@@ -337,7 +337,7 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
     folder = work / model.name
     files = sorted((inputs / model.inputs).iterdir())[: model.num_inputs]
     pipeline = model.pipeline(target.removeprefix("hf://"))
-    expected = makers_answers(pipeline, target, files, folder)
+    expected = makers_predictions(pipeline, target, files, folder)
 
     (folder / "classes.txt").write_text(model.classes)
     data = "examples.npz" if (folder / "examples.npz").exists() else "examples"
@@ -353,11 +353,11 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
         return tensors
 
     with running(added["directory"], num_stages) as ask, intercepted(target, partial(substitute, ask)):
-        answers = [pipeline.ours(ask, file) if pipeline.ours else pipeline.maker(file) for file in files]
+        predictions = [pipeline.ours(ask, file) if pipeline.ours else pipeline.maker(file) for file in files]
 
-    total = sum(max(len(theirs), len(ours)) for theirs, ours in zip(expected, answers, strict=True))
+    total = sum(max(len(theirs), len(ours)) for theirs, ours in zip(expected, predictions, strict=True))
     same = 0
-    for theirs, ours in zip(expected, answers, strict=True):
+    for theirs, ours in zip(expected, predictions, strict=True):
         for one in theirs:
             index = next((index for index, other in enumerate(ours) if is_same(one, other)), None)
             if index is not None:

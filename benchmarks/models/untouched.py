@@ -1,4 +1,4 @@
-"""The inputs and outputs of the real models without any code of drlctl, for exact_answers.py.
+"""The inputs and outputs of the real models without any code of drlctl, for exactness.py.
 
 Images are prepared by the makers' processors, or with OpenCV as in the makers' programs.
 """

@@ -3,7 +3,7 @@
     python -m benchmarks.network.tcp
 
 Plain sockets send payloads with random pauses over the uplink of network.py, with or without ten heartbeats a second.
-Each line has the mean time until a payload's answer: on Linux, in the model, and as round trip plus bytes over rate.
+Each line has the mean time until a payload's response: on Linux, in the model, and as round trip plus bytes over rate.
 """
 
 from __future__ import annotations

@@ -68,15 +68,17 @@ def until(what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) 
 
 
 def curl(image: Path) -> dict[str, Any]:
-    """The device's answer; empty for none."""
+    """The device's response; empty for none."""
     command = ["curl", "-sf", "--data-binary", f"@{image}", "127.0.0.1:8000/v2/models/classifier/infer"]
     return dict(json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}"))
 
 
 def tally(images: list[Path]) -> None:
-    answers = [curl(image) for image in images]
-    places = Counter(f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}" if one else "NO ANSWER" for one in answers)
-    print(f"  {len(answers)} requests by curl: {dict(places)}")
+    responses = [curl(image) for image in images]
+    places = Counter(
+        f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}" if one else "NO response" for one in responses
+    )
+    print(f"  {len(responses)} requests by curl: {dict(places)}")
 
 
 def tokens_of(init: subprocess.Popen[bytes]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 A controller, a cloud, an edge and two devices run on this host, each with its own key and its own files.  The edge's are on a small
 tmpfs.  The first device is emulated to be 20 times slower, so that it offloads.  A client sends it 20 requests a second with the deadline
-of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a client
+of 2 s, and compares each response with that of ONNX Runtime for the version that the response names.  The second device has such a client
 too, because it votes in canaries.  Every process but the first device is killed at random moments, and started again. Each version has
 other weights and other classes.
 """
@@ -70,7 +70,7 @@ class Version:
         path = folder / f"{seed}.onnx"
         onnx.save(model, path)
         np.savez(folder / "inputs.npz", a0=inputs)
-        add = f"models add {path} --name net --answer tensors --unlabelled {folder / 'inputs.npz'} --json"
+        add = f"models add {path} --name net --prediction-type tensors --unlabelled {folder / 'inputs.npz'} --json"
         self.folder = Path(json.loads(drlctl(add, folder / "builder").stdout)["directory"])
         self.name = load_manifest(self.folder).version
         self.expected = ort.InferenceSession(path).run(None, {"a0": inputs})[0]
@@ -194,20 +194,20 @@ class Load(threading.Thread):
     async def _ask(self, client: AsyncClient, index: int, counts: Counter[str]) -> None:
         counts["sent"] += 1
         try:
-            answer = await client.infer(self._inputs[index : index + 1], decision=SPLIT if self._chooses and index % 4 == 0 else "")
+            response = await client.infer(self._inputs[index : index + 1], decision=SPLIT if self._chooses and index % 4 == 0 else "")
         except DrlctlError as exc:
             counts[f"failed, {type(exc).__name__}"] += 1
             self.failures.append(f"{time.strftime('%H:%M:%S')} {exc}")
             return
-        got, expected = answer.tensors["y"][0], self._versions[answer.version].expected[index]
+        got, expected = response.tensors["y"][0], self._versions[response.version].expected[index]
         error = float(np.abs(got - expected).max() / np.abs(expected).max()) if got.shape == expected.shape else np.inf
         self.largest_error = max(self.largest_error, error)
-        counts.update(["on time" if answer.outcome.status == "ok" else "late", f"on {answer.computed_on}"])
-        decision = answer.outcome.decision
+        counts.update(["on time" if response.outcome.status == "ok" else "late", f"on {response.computed_on}"])
+        decision = response.outcome.decision
         is_exact = decision is not None and (decision.variant, decision.codec) == ("fp32", "identity")
         counts["exact"] += is_exact
         counts["wrong"] += not error <= (EXACT if is_exact else LOSSY)
-        self.slowest_s = max(self.slowest_s, answer.outcome.latency_s)
+        self.slowest_s = max(self.slowest_s, response.outcome.latency_s)
 
 
 def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: random.Random) -> None:
@@ -312,7 +312,9 @@ def main() -> None:
         print(f"{phase}: {dict(counts)}")
     print(f"the device that was killed: {dict(other.counts[''])}")
     total = sum(load.counts.values(), Counter[str]())
-    print(f"wrong answers: {total['wrong'] + other.counts['']['wrong']} (largest error {max(load.largest_error, other.largest_error):.3f})")
+    print(
+        f"wrong responses: {total['wrong'] + other.counts['']['wrong']} (largest error {max(load.largest_error, other.largest_error):.3f})"
+    )
     print(f"on time: {total['on time']} of {total['sent']} ({total['on time'] / total['sent']:.3%}), the slowest in {load.slowest_s:.2f} s")
     for failure in load.failures[:: 1 + len(load.failures) // 20]:
         print(f"  {failure}")

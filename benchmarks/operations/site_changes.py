@@ -45,7 +45,7 @@ def time_until(condition: Callable[[], object]) -> float:
 
 
 def ask_edge(site: Site) -> float:
-    """The latency of a request that the device sends to the edge; 0 without an answer."""
+    """The latency of a request that the device sends to the edge; 0 without a response."""
     manifest = load_manifest(ensure_model(SMALL_MODEL))
     decision = Decision(model=SMALL_MODEL, variant="fp32", exit=len(manifest.exit_ends) - 1, cuts=(0, manifest.num_stages))
     (image,) = make_random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
@@ -110,7 +110,7 @@ def change_members(site: Site, number: int) -> None:
             time_until(lambda: ask_edge(site))
             joined_at_s = time.monotonic()
             assert site.drlctl("edge", "remove", "device").wait() == 0
-            print(f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to an answer of the edge;", end=" ")
+            print(f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to a response of the edge;", end=" ")
             print(f"`remove` is confirmed after {time.monotonic() - joined_at_s:.1f} s")
             assert not ask_edge(site)
             site.kill("device")

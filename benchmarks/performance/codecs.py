@@ -50,8 +50,8 @@ def lines(engine: Engine, variant: str, cut: int, examples: Examples) -> Iterato
     samples = [engine.run(variant, 0, cut, None, [image]) if cut else [image] for image in examples.images]
 
     def accuracy(codec: str) -> float:
-        answers = [engine.run(variant, cut, engine.manifest.num_stages, last, unpack(pack(sample, codec)).tensors) for sample in samples]
-        return float(np.mean([logits.argmax() == label for (logits,), label in zip(answers, examples.labels, strict=True)]))
+        responses = [engine.run(variant, cut, engine.manifest.num_stages, last, unpack(pack(sample, codec)).tensors) for sample in samples]
+        return float(np.mean([logits.argmax() == label for (logits,), label in zip(responses, examples.labels, strict=True)]))
 
     reference = accuracy(IDENTITY)
     zeros = np.mean([np.mean(tensor == 0) for sample in samples for tensor in sample])

@@ -77,14 +77,14 @@ def main() -> None:
         "class, in this process": NamedPolicy(OWN_CLASS, action_set, action_set),
         "class, in its own process": NamedPolicyProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
     }
-    running = {name: RunningPolicy(policy, policy_spec=policy_spec) for name, policy_spec in policy_specs.items()}
+    running = {name: RunningPolicy(policy, named_policy=policy_spec) for name, policy_spec in policy_specs.items()}
     rounds: dict[str, list[list[float]]] = {name: [] for name in running}
     observation = busy_observation()
     for _ in range(ROUNDS):
         for name, each in running.items():
-            answers = [each.decide(observation) for _ in range(REPEATS)]
-            assert all(answer.reason == "policy" for answer in answers), each.failure
-            rounds[name].append([answer.took_s for answer in answers])
+            responses = [each.decide(observation) for _ in range(REPEATS)]
+            assert all(response.reason == "policy" for response in responses), each.failure
+            rounds[name].append([response.took_s for response in responses])
     print(f"One decision among {action_set.num_decisions} candidates")
     for name, times_s in rounds.items():
         show(name, times_s)

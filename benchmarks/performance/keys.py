@@ -24,7 +24,7 @@ ANSWER = bytes(100)
 
 
 def round_trips_s(dealer: Dealer, num_bytes: int) -> float:
-    """Median time of a request and its answer."""
+    """Median time of a request and its response."""
     return statistics.median(dealer_times_s(dealer, [ANSWER, bytes(num_bytes)], REPEATS))
 
 

@@ -102,7 +102,7 @@ def serve_socket(port: int) -> None:
 
 
 def serve_uvicorn(port: int) -> None:
-    """The same over HTTP: the body is the file, and the answer the logits."""
+    """The same over HTTP: the body is the file, and the response the logits."""
     import uvicorn
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -177,16 +177,16 @@ def by_grpc(port: int) -> Call:
 
 
 def _poster(port: int, path: str) -> Callable[[bytes, dict[str, str]], np.ndarray]:
-    """All HTTP servers end their answers with the 1,000 logits."""
+    """All HTTP servers end their responses with the 1,000 logits."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
 
     def post(body: bytes, headers: dict[str, str]) -> np.ndarray:
         connection.request("POST", path, body, headers)
         response = connection.getresponse()
-        answer = response.read()
+        result = response.read()
         if response.status != 200:
-            raise RuntimeError(answer.decode())
-        return np.frombuffer(answer[-4000:], np.float32)
+            raise RuntimeError(result.decode())
+        return np.frombuffer(result[-4000:], np.float32)
 
     return post
 
@@ -240,7 +240,7 @@ CALLERS: dict[str, Callable[[int], Call]] = {
 
 
 def connect(row: str, port: int, content: bytes) -> Call:
-    """A caller that has had its first answer."""
+    """A caller that has had its first response."""
     until_s = time.monotonic() + START_S
     while True:
         try:
@@ -255,7 +255,7 @@ def connect(row: str, port: int, content: bytes) -> Call:
 
 
 def run_callers(calls: list[Call], files: list[bytes], duration_s: float) -> dict[str, Any]:
-    """Each caller sends its next request when it has an answer."""
+    """Each caller sends its next request when it has a response."""
     latencies_s: list[float] = []
     errors: list[str] = []
     began_s = time.perf_counter()

@@ -3,7 +3,7 @@
     python -m benchmarks.serving.backends CLASSIFIER.onnx IMAGES [--server kserve --python ITS/bin/python]
 
 The device is EMULATED to need 0.25 s, and gets 3 requests a second with a deadline of 0.8 s.  The site's default policy decides.
-Each answer is compared with that of the untouched file, which takes float32 [1, 3, 224, 224].
+Each response is compared with that of the untouched file, which takes float32 [1, 3, 224, 224].
 """
 
 from __future__ import annotations
@@ -68,15 +68,15 @@ def compute_examples(file: Path, folder: Path) -> Iterator[Example]:
 
 
 def ask(client: Client, example: Example) -> tuple[bool, bool, bool, float]:
-    """Whether the answer was in time, was wrong, and came from the edge; and its latency."""
+    """Whether the response was in time, was wrong, and came from the edge; and its latency."""
     began_at_s = time.monotonic()
     try:
-        answer = client.infer(example[0], deadline_s=DEADLINE_S)
+        response = client.infer(example[0], deadline_s=DEADLINE_S)
     except DrlctlError:
         return False, False, False, DEADLINE_S
     took_s = time.monotonic() - began_at_s
-    (values,) = answer.tensors.values()
-    return took_s <= DEADLINE_S, not np.allclose(values, example[1], rtol=1e-3, atol=1e-3), answer.computed_on == "edge", took_s
+    (values,) = response.tensors.values()
+    return took_s <= DEADLINE_S, not np.allclose(values, example[1], rtol=1e-3, atol=1e-3), response.computed_on == "edge", took_s
 
 
 def play(phase: str, client: Client, examples: list[Example], duration_s: int) -> None:

@@ -120,5 +120,5 @@ class DriveComparison:
         return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).evaluate_policy(policy)
 
     def live_cost(self, outcomes: list[Outcome]) -> float:
-        """Mean cost of a request.  As in the simulated one, an answer is wrong with the error rate of its decision."""
+        """Mean cost of a request.  As in the simulated one, a response is wrong with the error rate of its decision."""
         return float(np.mean([self._comparer.compute_cost(summarise_outcome(0, outcome)) for outcome in outcomes]))

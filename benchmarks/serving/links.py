@@ -103,9 +103,9 @@ class Experiments:
     def _send(
         self, images: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float, policy: Decision | None = None
     ) -> list[Outcome]:
-        """Send each image at its time, without waiting for answers.
+        """Send each image at its time, without waiting for responses.
 
-        `policy`: the answer to the device's questions.  In contrast to a `decision`, the device may then hedge and try again.
+        `policy`: the response to the device's questions.  In contrast to a `decision`, the device may then hedge and try again.
         """
         outcomes: list[Outcome] = []
 
@@ -295,7 +295,7 @@ class Experiments:
         self._network.set_link(20)
 
     def estimates(self) -> None:
-        """The time of a photograph on the uplink and of its answer, by the device's estimates just before, over the measured time."""
+        """The time of a photograph on the uplink and of its response, by the device's estimates just before, over the measured time."""
         rng = random.Random(1)
         for mbit in (1, 5, 20, 50):
             self._network.set_link(mbit)

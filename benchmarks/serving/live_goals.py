@@ -44,7 +44,7 @@ def count_bytes() -> int:
 
 
 def ask(image: bytes) -> dict[str, Any]:
-    """The answer; empty if there is none."""
+    """The response; empty if there is none."""
     try:
         with urllib.request.urlopen(f"{URL}/v2/models/net/infer", image, timeout=10) as reply:
             return json.load(reply)
@@ -81,7 +81,7 @@ class Site:
         self.run("release", *(f"--set={setting}" for setting in settings))
 
     def play(self, duration_s: float, gap_s: float) -> list[tuple[float, int, dict[str, Any]]]:
-        """The time, the kernel's count and the answer of each request."""
+        """The time, the kernel's count and the response of each request."""
         began_at_s = time.monotonic()
         rows = []
         for index in range(round(duration_s / gap_s) + 1):
@@ -119,7 +119,7 @@ def measure_budget(site: Site) -> None:
 
 def measure_shift(site: Site) -> None:
     site.release("workload.max_similarity=1")
-    exact_s = median(answer["parameters"]["latency_s"] for *_, answer in site.play(5, 0.5))
+    exact_s = median(response["parameters"]["latency_s"] for *_, response in site.play(5, 0.5))
     site.release('lossy.under_pressure=["all"]', f"workload.deadline_s={0.7 * exact_s}")
     site.play(60, 0.15)
     print("usual images:", site.read_goals())

@@ -112,12 +112,12 @@ print(f"cost of the episode: {cost:.1f}")
 import drlctl
 
 with drlctl.Client() as client:
-    print(client.infer("photo.jpg").answer)
+    print(client.infer("photo.jpg").prediction_type)
 ```
 
 [Python client](../deploy/python-client.md) lists all inputs and errors.""",
         "",
-        (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
+        (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.InferenceResponse),
     ),
     Section(
         "ONNX Runtime",

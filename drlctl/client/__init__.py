@@ -1,1 +1,1 @@
-"""The client of a device: it prepares the inputs of applications, sends them, and reads the answers."""
+"""The client of a device: it prepares the inputs of applications, sends them, and reads the responses."""

@@ -1,4 +1,4 @@
-"""The clients of a running system, for threads and for asyncio.  They send any input of a model, and return its answer.
+"""The clients of a running system, for threads and for asyncio.  They send any input of a model, and return its response.
 
 A client prepares each input for one version of the model, and a release may replace that version.  An outcome then names the new one, and
 `Submitter.follow` returns a future of its description, or None if there is no news.  If the device has also refused the input, the client
@@ -23,8 +23,8 @@ from typing import Self, Unpack
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.client.answers import Answer
 from drlctl.client.request_inputs import Data, is_quick_to_convert
+from drlctl.client.responses import InferenceResponse
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, Submitter, check_options, check_version
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
@@ -53,14 +53,14 @@ class Client:
     def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
 
-        `version`: the version of a recent answer; by default the version that the next request would use.
+        `version`: the version of a recent response; by default the version that the next request would use.
         `fresh`: ask the device.  A client without requests does not hear of a new release.
         """
         manifest = self._submitter.model({"model": model, "version": version}, fresh=fresh).result().manifest
         check_version(manifest, version)
         return manifest
 
-    def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
+    def infer(self, data: Data, **options: Unpack[RequestOptions]) -> InferenceResponse:
         """Send a request and wait for the response.
 
         `data`: a path, the bytes of a file, a PIL image, a camera's array uint8 [height, width, 3] of any size, the model's own
@@ -73,30 +73,30 @@ class Client:
 
     def infer_batch(
         self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
-    ) -> list[Answer]:
+    ) -> list[InferenceResponse]:
         """Send a request for each item of a list, row of an array or image of a folder (sorted), and return the responses in order.
 
         `in_flight`: number of concurrent requests.  Each deadline counts from the start of its request.
         Items are read lazily.  Raises the first error of `infer`, and then cancels the other requests.
         """
         options = check_options(options)
-        answers = []
-        under_way: deque[Callable[[], Answer]] = deque()
+        responses = []
+        under_way: deque[Callable[[], InferenceResponse]] = deque()
         with ExitStack() as scope:
             for data in _iterate_items(batch, in_flight):
                 under_way.append(self._begin(data, options, scope))
                 if len(under_way) == in_flight:
-                    answers.append(under_way.popleft()())
-            return answers + [wait() for wait in under_way]
+                    responses.append(under_way.popleft()())
+            return responses + [wait() for wait in under_way]
 
-    def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Answer]:
-        """Send a request, and return a function that waits for its answer."""
+    def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], InferenceResponse]:
+        """Send a request, and return a function that waits for its response."""
         submitter = self._submitter
         with submitter.count_refusal():
             first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
         sending = _send(submitter, first, scope)
 
-        def wait() -> Answer:
+        def wait() -> InferenceResponse:
             request = first
             reply = sending.result()
             for _ in range(MAX_REPEATS):
@@ -180,7 +180,7 @@ class AsyncClient:
             return asking.result()
         return await asyncio.wrap_future(asking)
 
-    async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
+    async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> InferenceResponse:
         """Send a request and wait for the response, with the arguments and errors of `Client.infer`.
 
         Do not change the data until it returns.  If its task is cancelled, the nodes stop working on the request.
@@ -191,20 +191,20 @@ class AsyncClient:
 
     async def infer_batch(
         self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
-    ) -> list[Answer]:
+    ) -> list[InferenceResponse]:
         """Send a request for each item, and return the responses in order.  Arguments and errors are those of `Client.infer_batch`."""
         options = check_options(options)
-        answers = []
-        under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
+        responses = []
+        under_way: deque[Callable[[], Awaitable[InferenceResponse]]] = deque()
         with ExitStack() as scope:
             for data in _iterate_items(batch, in_flight):
                 under_way.append(await self._begin(data, options, scope))
                 if len(under_way) == in_flight:
-                    answers.append(await under_way.popleft()())
-            return answers + [await wait() for wait in under_way]
+                    responses.append(await under_way.popleft()())
+            return responses + [await wait() for wait in under_way]
 
-    async def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Awaitable[Answer]]:
-        """Send a request, and return a function that waits for its answer."""
+    async def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Awaitable[InferenceResponse]]:
+        """Send a request, and return a function that waits for its response."""
         with self._submitter.count_refusal():
             model = await self._fetch_model(options)
             preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
@@ -212,7 +212,7 @@ class AsyncClient:
             first = preparing() if is_quick else await asyncio.to_thread(preparing)
         sending = _send(self._submitter, first, scope)
 
-        async def wait() -> Answer:
+        async def wait() -> InferenceResponse:
             request = first
             reply = await asyncio.wrap_future(sending)
             for _ in range(MAX_REPEATS):

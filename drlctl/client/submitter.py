@@ -23,14 +23,14 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.client.answers import Answer, read_answer
 from drlctl.client.inference import get_served_model, parse_decision
 from drlctl.client.request_inputs import Data, RequestInput, to_input
+from drlctl.client.responses import InferenceResponse, read_response
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.source import HASH_PREFIX
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
-from drlctl.runtime.inference.answers import list_optional_outputs
+from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, OmittedOutputs, Positive
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, pack
@@ -112,9 +112,9 @@ class PreparedRequest(msgspec.Struct, frozen=True):
         """The same request, but the device does not send the model's outputs back."""
         return replace(self, submit=replace(self.submit, with_output=False))
 
-    def read(self, reply: Reply) -> Answer:
-        """The answer in the device's reply.  Raises as `read_answer`."""
-        return read_answer(
+    def read(self, reply: Reply) -> InferenceResponse:
+        """The response in the device's reply.  Raises as `read_response`."""
+        return read_response(
             *reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects, omitted=self.submit.omitted
         )
 

@@ -19,8 +19,8 @@ from drlctl.console.output import ProgressLine, note, print_json, print_line, pr
 if TYPE_CHECKING:
     import numpy as np
 
-    from drlctl.client.answers import Answer
     from drlctl.client.client import Client
+    from drlctl.client.responses import InferenceResponse
     from drlctl.client.submitter import RequestOptions
     from drlctl.runtime.messages import Outcome
 
@@ -94,8 +94,8 @@ def command(
     A video gives one JSON line for each frame, and needs the extra `video`.  For a stream or a camera, frames are dropped while the last
     one is in flight, and a lost connection is reopened.
     """
-    from drlctl.client.answers import RequestFailed
     from drlctl.client.client import Client
+    from drlctl.client.responses import RequestFailed
     from drlctl.client.submitter import RequestOptions
     from drlctl.runtime.media.video import is_video
     from drlctl.runtime.messages import ANSWERED
@@ -123,16 +123,16 @@ def command(
         if rate is not None:
             _summarise(client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options), count or DEFAULT_COUNT, as_json)
         try:
-            answer = client.infer(Path(data), **options)
+            response = client.infer(Path(data), **options)
         except RequestFailed as exc:
-            answer = exc.answer
-    if output is not None and answer.tensors:
-        _save(answer.tensors, output)
+            response = exc.response
+    if output is not None and response.tensors:
+        _save(response.tensors, output)
     if as_json:
-        print_json({**msgspec.structs.asdict(answer), "tensors": _describe(answer.tensors)})
+        print_json({**msgspec.structs.asdict(response), "tensors": _describe(response.tensors)})
     else:
-        _show(answer)
-    raise typer.Exit(0 if answer.outcome.status in ANSWERED else 1)
+        _show(response)
+    raise typer.Exit(0 if response.outcome.status in ANSWERED else 1)
 
 
 def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None) -> NoReturn:
@@ -213,42 +213,42 @@ def _format_values(tensor: np.ndarray) -> str:
     return " ".join(f"{value:.4g}" if isinstance(value, float) else str(value) for value in tensor.flat[:SHOWN_VALUES].tolist())
 
 
-def _show(answer: Answer) -> None:
+def _show(response: InferenceResponse) -> None:
     from drlctl.client.inference import list_latency_steps
     from drlctl.runtime.messages import ANSWERED
 
-    outcome = answer.outcome
-    if answer.answer is not None and answer.confidence is not None:
-        print_text(f"prediction  {answer.answer}  (confidence {answer.confidence:.1%})")
-        if others := [f"{one.name} {one.probability:.1%}" for one in answer.classes[1:] if one.probability >= SHOWN_FROM]:
+    outcome = response.outcome
+    if response.prediction is not None and response.confidence is not None:
+        print_text(f"prediction  {response.prediction}  (confidence {response.confidence:.1%})")
+        if others := [f"{one.name} {one.probability:.1%}" for one in response.classes[1:] if one.probability >= SHOWN_FROM]:
             print_text(f"others      {', '.join(others)}")
     elif outcome.status not in ANSWERED:
         print_text(f"failed      {outcome.status}: {outcome.message}")
-    elif answer.classes:
-        print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in answer.classes)}")
-    for one in answer.objects[:SHOWN_OBJECTS]:
+    elif response.classes:
+        print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in response.classes)}")
+    for one in response.objects[:SHOWN_OBJECTS]:
         corners = " ".join(f"{corner:.0f}" for corner in one.corners)
         print_text(f"object      {one.name}  (confidence {one.probability:.1%})  at {corners}")
-    if len(answer.objects) > SHOWN_OBJECTS:
-        print_text(f"others      {len(answer.objects) - SHOWN_OBJECTS} objects; --json has them all")
+    if len(response.objects) > SHOWN_OBJECTS:
+        print_text(f"others      {len(response.objects) - SHOWN_OBJECTS} objects; --json has them all")
     # A classifier's only output is left out, because its classes are printed above.
-    for name, tensor in answer.tensors.items() if answer.answer is None or len(answer.tensors) > 1 else ():
+    for name, tensor in response.tensors.items() if response.prediction is None or len(response.tensors) > 1 else ():
         print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}")
-    for left_out in answer.notes:
+    for left_out in response.notes:
         print_text(f"note        {left_out}")
-    if answer.produced_by:
-        print_text(f"produced by {answer.produced_by}  ({'exact' if answer.exact else 'not exact'})")
+    if response.produced_by:
+        print_text(f"produced by {response.produced_by}  ({'exact' if response.exact else 'not exact'})")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
         print_text(f"decision    {outcome.decision.label()}  (by the {outcome.decided_by})")
-    if answer.computed_on:
-        print_text(f"ran on      {answer.computed_on}")
+    if response.computed_on:
+        print_text(f"ran on      {response.computed_on}")
     remark = "  (late)" if outcome.status == "late" else ""
     print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}")
     print_text(f"energy      {outcome.energy_joules * 1e3:.2f} mJ on the device (modelled)")
     print_text(f"sent        {outcome.link_bytes[0]} bytes over the uplink, {outcome.link_bytes[1]} over the wan")
-    if answer.emulated:
+    if response.emulated:
         print_text("note        tiers or links are EMULATED, so these times are not those of this host")
     total_s = max(outcome.breakdown.total_s(), 1e-9)
     rows = tuple(

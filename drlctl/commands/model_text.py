@@ -104,7 +104,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     print_text()
     if len(points) > 1:
         _plot_agreement(points)
-    print_text(f"agreement: with the full model; a prediction disagrees if it has {KINDS[built.answer].change}")
+    print_text(f"agreement: with the full model; a prediction disagrees if it has {KINDS[built.prediction_type].change}")
     print_text("examples: empty predictions, and one that most examples share, count only if the technique changes them")
     if num_combined := len(built.lossy_choices) - len(shown):
         print_text(f"{num_combined} combinations of these were measured too, and --wide shows them; no other combination is used")
@@ -114,7 +114,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     print_text()
     print_text("Responses are exact unless you enable lossy optimisations, with an option of up, init or release.")
     print_text("To degrade only the responses that would be late:  --degrade")
-    if built.answer == CLASS:
+    if built.prediction_type == CLASS:
         print_text("To let cheap predictions answer whenever they are safe enough:  --set lossy.agreement=0.99")
     example = max(shown.values(), key=lambda each: (bool(each.saved_time), each.agreement)).techniques[0]
     print_text(f"To allow a technique at any time:  --set 'lossy.always=[\"{example}\"]'")

@@ -93,7 +93,7 @@ def add_command(
     standardise: Annotated[
         bool | None, _make_setting("Normalise each audio clip to zero mean and unit variance", "--standardise/--no-standardise")
     ] = None,
-    answer: Annotated[
+    prediction_type: Annotated[
         str | None, _make_setting("Prediction type: class, labels (multi-label), boxes, map, sequence, embedding or tensors")
     ] = None,
     output: Annotated[str | None, _make_setting("Name of the output that has the prediction; for boxes several, like scores,boxes")] = None,
@@ -145,7 +145,7 @@ def add_command(
         std=_parse_numbers("--std", std),
         sampling_rate_hz=sampling_rate,
         standardise=standardise,
-        answer=answer,
+        prediction_type=prediction_type,
         output=output,
         scores=scores,
         classes=read_classes(classes) if classes is not None else None,

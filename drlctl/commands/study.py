@@ -167,5 +167,5 @@ def video(
     with ProgressLine() as progress:
         model_dirs = ensure_models(model, progress)
         chosen = adapt_to_model(chosen, model[0], progress)
-        answers = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
-    show_run(compare_settings(answers, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)
+        responses = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
+    show_run(compare_settings(responses, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)

@@ -72,7 +72,7 @@ class Canary:
     """
 
     def __init__(self, miss_cost: float, state: CanaryState | None = None) -> None:
-        """`miss_cost`: the cost of a request without an answer.  `state`: the state of an earlier Canary, which this one continues."""
+        """`miss_cost`: the cost of a request without a reply.  `state`: the state of an earlier Canary, which this one continues."""
         self._highest_cost = MAX_MISSES * miss_cost or MAX_COST
         self.state = state or CanaryState()
         self._started_at_s: float | None = None

@@ -49,8 +49,8 @@ from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
     ChunkQuery,
     ControllerReport,
-    DeviceAnswer,
     DeviceCall,
+    DeviceReply,
     DeviceReport,
     JoinQuery,
     Membership,
@@ -194,8 +194,8 @@ class Daemon:
             if self._waker in ready:
                 self._waker.clear()
                 self._releases.take_loaded()
-                for answer in self._files.answers():
-                    self._send(router, *answer)
+                for reply in self._files.answers():
+                    self._send(router, *reply)
                 self._roll_out(router)
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
@@ -274,14 +274,14 @@ class Daemon:
             return
         except MalformedMessage:
             self.metrics.malformed.inc()
-            return  # without a request id there is no answer
+            return  # without a request id there is no reply
         holder = router.sender
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
             self._answer_member(router, holder, peer, message)
         elif refusal := self._registry.explain_refusal(holder, message):
             self._refuse(router, peer, message, refusal)
-        elif isinstance(message, DeviceCall | DeviceAnswer):
+        elif isinstance(message, DeviceCall | DeviceReply):
             self._relay.forward(router, holder, peer, message, frames)
         elif isinstance(message, StatusQuery) and not payload.specs:  # every other role may ask
             self._follow_members(router)
@@ -305,9 +305,9 @@ class Daemon:
             self._refuse(router, peer, message, text)
 
     def _answer_member(self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery) -> None:
-        if (answer := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
-            self._send(router, peer, answer)
-        concerns_devices = isinstance(answer, Membership) and answer.tier != "device"
+        if (reply := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
+            self._send(router, peer, reply)
+        concerns_devices = isinstance(reply, Membership) and reply.tier != "device"
         for change in self._registry.take_changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
             self._send(router, *change)
         if isinstance(query, MembershipQuery) and query.number is not None:  # a running node asks, not a command

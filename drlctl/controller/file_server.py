@@ -16,7 +16,7 @@ MAX_READS = 2 * MAX_ASKED_CHUNKS
 """Most queries of one key that wait.  Further ones are dropped, so that other nodes need not wait behind them.  Nodes repeat them."""
 
 
-FileAnswer = tuple[bytes, Chunk | NotHere, list[np.ndarray]]
+FileReply = tuple[bytes, Chunk | NotHere, list[np.ndarray]]
 """A node's connection, a message for it, and its tensors."""
 
 
@@ -34,18 +34,18 @@ class FileServer:
             self._num_reads[asker] += 1
             self._thread.submit((asker, connection, query))
 
-    def answers(self) -> Iterator[FileAnswer]:
-        """Remove and yield the answers that are ready."""
+    def answers(self) -> Iterator[FileReply]:
+        """Remove and yield the replies that are ready."""
         while self._thread.done:
-            asker, answer = self._thread.done.popleft()
+            asker, reply = self._thread.done.popleft()
             self._num_reads[asker] -= 1
-            yield answer
+            yield reply
 
     def close(self) -> None:
         """Stop the thread."""
         self._thread.close()
 
-    def _read(self, job: tuple[str, bytes, ChunkQuery]) -> tuple[str, FileAnswer]:
+    def _read(self, job: tuple[str, bytes, ChunkQuery]) -> tuple[str, FileReply]:
         asker, connection, query = job
         part = self._store.read_part(query.sha256, query.offset, query.max_bytes)
         if part is None:

@@ -1,6 +1,6 @@
 """The folder of recorded requests, from which `drlctl train --site` fits the simulator.
 
-requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and outcome; no inputs and no answers
+requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and outcome; no inputs and no replies
 requests/MODEL/DEVICE.old      the lines before
 
 Each device has its own files for each model, and its own share of the write queue.  So a busy device pushes out only its own requests.

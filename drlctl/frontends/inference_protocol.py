@@ -1,7 +1,7 @@
 """The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for binary tensors and classification.
 
 This module only converts, and http/api.py serves the requests.  `read_request` turns a body into the input for drlctl's client, and
-`encode_outputs` turns the answer's tensors into the parts of a response.  `describe_model` and `describe_config` give a model's metadata.
+`encode_outputs` turns the response's tensors into the parts of a response.  `describe_model` and `describe_config` give a model's metadata.
 They all read the model's manifest.  Its `own_inputs` are those of a user's network; a model without them has only `input_types`.
 
 A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.  Each element of the type BYTES is
@@ -76,7 +76,7 @@ class InferenceRequest(msgspec.Struct, frozen=True):
 
 
 class EncodedOutputs(NamedTuple):
-    """The outputs of an answer."""
+    """The outputs of a response."""
 
     described: list[dict[str, object]]
     binary: list[bytes]

@@ -1,43 +1,43 @@
-"""An answer as plain values, for JSON."""
+"""A response as plain values, for JSON."""
 
 from __future__ import annotations
 
-from drlctl.client.answers import Answer
+from drlctl.client.responses import InferenceResponse
 from drlctl.frontends.inference_protocol import encode_outputs
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 
-def report_findings(answer: Answer, manifest: Manifest) -> dict[str, object]:
+def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str, object]:
     """The classes or objects, or the outputs of another kind of model, and the parts of the input that the model did not get."""
-    if manifest.answer in (CLASS, LABELS, BOXES):
+    if manifest.prediction_type in (CLASS, LABELS, BOXES):
         outputs = {}
     else:
-        outputs = {"outputs": encode_outputs(answer.tensors, None, manifest).described}
+        outputs = {"outputs": encode_outputs(response.tensors, None, manifest).described}
     return {
-        "answer": answer.answer,
-        "confidence": answer.confidence,
-        "classes": answer.classes,
-        "objects": answer.objects,
-        "notes": answer.notes,
+        "prediction": response.prediction,
+        "confidence": response.confidence,
+        "classes": response.classes,
+        "objects": response.objects,
+        "notes": response.notes,
         **outputs,
     }
 
 
-def report_computation(answer: Answer) -> dict[str, str | float | bool]:
-    """Where, how and how fast the answer was computed.  A repeated answer has no decision."""
-    outcome = answer.outcome
+def report_computation(response: InferenceResponse) -> dict[str, str | float | bool]:
+    """Where, how and how fast the response was computed.  A repeated response has no decision."""
+    outcome = response.outcome
     decision = outcome.decision
     return {
         "status": outcome.status,
-        "exact": answer.exact,
-        "produced_by": answer.produced_by,
-        "computed_on": answer.computed_on,
+        "exact": response.exact,
+        "produced_by": response.produced_by,
+        "computed_on": response.computed_on,
         "variant": decision.variant if decision is not None else "",
         "decision": decision.label() if decision is not None else "",
         "decided_by": outcome.decided_by,
         "reused": outcome.reused,
         "latency_s": outcome.latency_s,
         "uplink_bytes": outcome.link_bytes[0],
-        "emulated": answer.emulated,
+        "emulated": response.emulated,
     }

@@ -1,4 +1,4 @@
-"""The answers to the frames of a video file, a stream or a camera, and to the images of a folder."""
+"""The responses to the frames of a video file, a stream or a camera, and to the images of a folder."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
 
-from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
 from drlctl.client.request_inputs import Data
+from drlctl.client.responses import RequestFailed
 from drlctl.client.submitter import RequestOptions
 from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -21,7 +21,7 @@ def answer_frames(client: Client, source: str, options: RequestOptions, is_live:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 
     The images of a folder bypass the filter.
-    Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok or late.
+    Only the newest frames of a live source are sent.  A frame without a response has a `status` other than ok or late.
     Raises what `read_frames` raises, InvalidInput if the model takes no images, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
@@ -37,13 +37,13 @@ def answer_frames(client: Client, source: str, options: RequestOptions, is_live:
 
 def _answer(client: Client, manifest: Manifest, data: Data, options: RequestOptions) -> dict[str, object]:
     try:
-        answer = client.infer(data, **options)
+        response = client.infer(data, **options)
     except InvalidInput as exc:
         if isinstance(data, Path):
             return {"status": "bad_input", "error": str(exc)}
         raise  # it would be the same for every frame
     except RequestFailed as exc:
-        return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}
+        return {"status": exc.response.outcome.status, "error": exc.response.outcome.message}
     except PeerLost as exc:
         return {"status": "peer_lost", "error": str(exc)}
-    return {**report_findings(answer, manifest), **report_computation(answer)}
+    return {**report_findings(response, manifest), **report_computation(response)}

@@ -209,7 +209,7 @@ def _is_from_another_site(request: HttpRequest) -> bool:
 def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
     """Whether the header Host has an IP address or one of the names.
 
-    Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the answer (DNS rebinding).
+    Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the response (DNS rebinding).
     """
     try:
         name = urlsplit(f"//{header}").hostname or ""

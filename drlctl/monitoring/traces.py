@@ -165,7 +165,7 @@ def _count_ns(step: SpanTree) -> int:
 
 
 def _make_attributes(outcome: Outcome) -> dict[str, str | float]:
-    """The span attributes of a request.  They include neither its input nor its answer."""
+    """The span attributes of a request.  They include neither its input nor its response."""
     decision = outcome.decision
     values: dict[str, str | float | None] = {
         "request_id": outcome.request_id,

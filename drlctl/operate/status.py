@@ -22,12 +22,12 @@ from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_fram
 from drlctl.runtime.transport.session import RETRY_S, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 
-ANSWER_S = 2.0
+RESPONSE_S = 2.0
 """Time in which a process must answer."""
 
 
 class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """A process without a usable answer."""
+    """A process without a usable reply."""
 
     reason: str
     is_refused: bool = False
@@ -38,10 +38,10 @@ ProcessReport = StatusReport | ControllerReport | Silent
 
 
 class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The answers of all processes."""
+    """The replies of all processes."""
 
     processes: dict[str, ProcessReport]
-    """Name -> the answer of that process.  A process that was given by its address and does not answer is named by the address."""
+    """Name -> the reply of that process.  A process that was given by its address and does not answer is named by the address."""
     problems: tuple[str, ...]
     """What does not work, the worst first."""
     routes: RouteMap = RouteMap()
@@ -70,21 +70,21 @@ class Questions:
         self._poller = Poller(list(self._dealers.values()))
         self._ids = make_session_ids()
 
-    def ask(self, limit_s: float = ANSWER_S) -> SystemStatus:
+    def ask(self, limit_s: float = RESPONSE_S) -> SystemStatus:
         """Ask all processes at the same time."""
         request_id = next(self._ids)
         until_s = time.monotonic() + limit_s
-        answers: dict[str, ProcessReport] = {}
+        replies: dict[str, ProcessReport] = {}
         unsent = set(self._dealers)
-        while len(answers) < len(self._dealers) and time.monotonic() < until_s:
+        while len(replies) < len(self._dealers) and time.monotonic() < until_s:
             unsent -= {name for name in unsent if self._dealers[name].send(to_frames(StatusQuery(request_id=request_id)))}
             self._poller.wait(RETRY_S)
-            for name in self._dealers.keys() - answers.keys():
-                answer = self._read(name, request_id)
-                if answer is not None:
-                    answers[name] = answer
+            for name in self._dealers.keys() - replies.keys():
+                reply = self._read(name, request_id)
+                if reply is not None:
+                    replies[name] = reply
         silent = {name: Silent(reason=f"{address} does not respond") for name, address in self._addresses.items()}
-        return build_status(silent | answers)
+        return build_status(silent | replies)
 
     def close(self) -> None:
         """Close all connections."""
@@ -92,7 +92,7 @@ class Questions:
             dealer.close()
 
     def _read(self, name: str, request_id: int) -> ProcessReport | None:
-        """The answer to this question, if it has arrived."""
+        """The reply to this question, if it has arrived."""
         while (frames := self._dealers[name].recv()) is not None:
             try:
                 message = from_frames(frames, MAX_LIST_BYTES)[0]
@@ -118,7 +118,7 @@ def fetch_slo_warnings(address: str, keys: str) -> list[str]:
 
 
 def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
-    """Combine the answers of these processes into a status.  A process that answers is listed under its own name."""
+    """Combine the replies of these processes into a status.  A process that answers is listed under its own name."""
     named: dict[str, ProcessReport] = {}
     for given, report in processes.items():
         if isinstance(report, StatusReport):

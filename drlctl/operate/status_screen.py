@@ -44,7 +44,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     blocks += [
         [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)],
         [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
-        _describe_answers(devices, since) if devices else [],
+        _describe_replies(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
         *(_tabulate_releases(report.rollout) for report in status.controllers.values()),
         _describe_controllers(status),
@@ -144,10 +144,10 @@ def _describe_autonomy(status: SystemStatus) -> list[str]:
 
 def _describe_software(status: SystemStatus) -> list[str]:
     """The versions of drlctl, with the processes that run them."""
-    answers = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
+    replies = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
     told = {name: version for report in status.controllers.values() for name, version in report.device_software.items()}
     runners: dict[str, list[str]] = {}
-    for name, version in (told | {name: report.software for name, report in answers.items()}).items():
+    for name, version in (told | {name: report.software for name, report in replies.items()}).items():
         runners.setdefault(version, []).append(name)
     return [f"drlctl on {_join_names(names)}: {version or 'unknown version'}" for version, names in runners.items()]
 
@@ -209,7 +209,7 @@ def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
     return Grid(header=("link", "state", "rate", "delay", "in flight"), rows=tuple(rows))
 
 
-def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
+def _describe_replies(devices: Sequence[StatusReport], since: str) -> list[str]:
     """How many requests the devices answered in time, how fast, and why others failed."""
     failed = Counter[str]()
     for device in devices:

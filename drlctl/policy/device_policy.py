@@ -10,7 +10,7 @@ decides in place of that network.  Drift means that the measured times or loads 
 The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
 The fallback is a DriftWatch.  It compares the device's reports with the cost model, and decides by the queue price when it is called.
 The queue price is a rule that minimises a request's predicted cost plus a price for delaying later requests.
-An `Allowance` says which lossy choices the owner permits.  These are variants, exits and codecs that can change an answer.
+An `Allowance` says which lossy choices the owner permits.  These are variants, exits and codecs that can change a response.
 """
 
 from __future__ import annotations

@@ -172,7 +172,7 @@ class NamedPolicyProcess:
             waited_s = time.monotonic() - self._asked_at_s
             if waited_s > PATIENCE_S and not self._connection.poll():
                 self._stop()  # the child hangs; once it has ended, `decide` starts another
-            self._receive(max(0.0, self._budget_s - waited_s))  # discard the answer to the previous message
+            self._receive(max(0.0, self._budget_s - waited_s))  # discard the reply to the previous message
         self._connection.send((self.outcomes, observation, speeds))
         self.outcomes.clear()
         self._asked_at_s = time.monotonic()
@@ -198,10 +198,10 @@ class NamedPolicyProcess:
         self._is_busy = not self._connection.poll(limit_s)
         if self._is_busy:
             raise TimeoutError(f"it takes longer than topology.decision_budget_s, {self._budget_s:g} s")
-        answer = self._connection.recv()
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        reply = self._connection.recv()
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
@@ -214,7 +214,7 @@ def _serve(connection: Connection) -> None:
     policy_spec = None
     while True:
         message = connection.recv()
-        answer: object = None
+        reply: object = None
         try:
             if policy_spec is None:
                 policy_spec = NamedPolicy(*message)  # the first message has the arguments
@@ -223,12 +223,12 @@ def _serve(connection: Connection) -> None:
                 policy_spec.outcomes += outcomes
                 policy_spec.follow(speeds)
                 if observation is not None:
-                    answer = msgspec.to_builtins(policy_spec.decide(observation, speeds), enc_hook=lambda number: number.item())
+                    reply = msgspec.to_builtins(policy_spec.decide(observation, speeds), enc_hook=lambda number: number.item())
         except InvalidDecision as exc:
-            answer = InvalidDecision(str(exc))
+            reply = InvalidDecision(str(exc))
         except Exception as exc:  # noqa: BLE001  # the node reports it
-            answer = NoDecision(f"{type(exc).__name__}: {exc}")
-        connection.send(answer)
+            reply = NoDecision(f"{type(exc).__name__}: {exc}")
+        connection.send(reply)
         if policy_spec is None:  # it could not be made
             return
 

@@ -121,7 +121,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, restrict_to_profile(scenario, profile))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
-    # A decision is useful unless its answers are always wrong.
+    # A decision is useful unless its responses are always wrong.
     errors = zip(every.decisions, every.mean("expected_error"), strict=True)
     useful = [decision for decision, error in errors if error < 1]
     _warn_of_unused_settings(profile, scenario, useful)

@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.runtime.messages import DeviceAnswer, DeviceCall
+from drlctl.runtime.messages import DeviceCall, DeviceReply
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 class CallAnswerer:
     """Answers calls one after another.  A new call ends an episode that is being played, because nobody waits for that any more.
 
-    `address`: the address of the device's node.  `wake` is called when an answer is added to `answers`.  Call `close` at the end.
+    `address`: the address of the device's node.  `wake` is called when a reply is added to `replies`.  Call `close` at the end.
     """
 
     def __init__(self, address: str, allowed_policies: Sequence[str], wake: Callable[[], None]) -> None:
         self._address = address
         self._allowed_policies = allowed_policies
         self._thread = JobThread("calls", self._answer, wake)
-        self.answers = self._thread.done
-        """The frames of the answers that are yet to be sent."""
+        self.replies = self._thread.done
+        """The frames of the replies that are yet to be sent."""
         self._newest: DeviceCall | None = None
         """The call that has arrived last.  If it is not `_present`, a running episode ends."""
         self._present: DeviceCall | None = None
         """The call that the thread works on, or has answered last."""
-        self._last_answer: list[Frame] = []
+        self._last_reply: list[Frame] = []
         self._players: dict[int, EpisodePlayer] = {}
         """The id of a command (`DeviceCall.caller`) -> its episode player.  Only the latest command has one."""
 
@@ -61,17 +61,17 @@ class CallAnswerer:
 
         call, part = job
         if call == self._present:
-            return self._last_answer
+            return self._last_reply
         self._present = call
         try:
             if call.caller not in self._players:
                 self._close_player()
                 self._players[call.caller] = EpisodePlayer(self._address, self._allowed_policies, self._check_wanted)
-            self._last_answer = to_frames(DeviceAnswer(request_id=call.request_id), [self._players[call.caller].answer(call, part)])
+            self._last_reply = to_frames(DeviceReply(request_id=call.request_id), [self._players[call.caller].answer(call, part)])
         except Exception as exc:  # noqa: BLE001  # whatever an order causes, the caller hears of it and the device goes on
             self._close_player()
-            self._last_answer = to_frames(DeviceAnswer(request_id=call.request_id, error=f"{type(exc).__name__}: {exc}"[:1000]))
-        return self._last_answer
+            self._last_reply = to_frames(DeviceReply(request_id=call.request_id, error=f"{type(exc).__name__}: {exc}"[:1000]))
+        return self._last_reply
 
     def _check_wanted(self, _num_ended: int) -> None:
         """End the running episode if another call has arrived, or after `close`.  The player calls this while it plays."""

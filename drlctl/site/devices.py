@@ -2,7 +2,7 @@
 
 `drlctl evaluate --site` uses this module to run episodes on real devices.  An order asks a device for its status, or to load an
 episode, play it whole, or take one step of it.  A call is the message that carries an order, or a part of a large one.
-An order takes this way, and its answer comes back on it:
+An order takes this way, and its reply comes back on it:
     SiteDevice > DeviceLine > the controller (relay.py) > the device (follower.py, calls.py) > EpisodePlayer (player.py)
 """
 
@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_e
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import DrlctlError, InvalidInput, SystemFailure
-from drlctl.runtime.messages import Decision, DeviceAnswer, DeviceCall, StatusQuery, StatusReport
+from drlctl.runtime.messages import Decision, DeviceCall, DeviceReply, StatusQuery, StatusReport
 from drlctl.runtime.transport.session import Session, make_session_ids
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.local_nodes import format_controller_address
@@ -39,9 +39,9 @@ from drlctl.site.player import MAX_BYTES, SPLIT, DeviceOrder, LoadEpisode, PlayE
 log = logging.getLogger(__name__)
 
 PART_BYTES = 256 << 10
-"""Orders travel in parts of this size, so that the answers to applications do not wait long behind them."""
+"""Orders travel in parts of this size, so that the replies to applications do not wait long behind them."""
 PATIENCE_S = 120.0
-"""Longest wait for an answer, beyond the length of an episode.  It outlasts usual outages of a mobile link."""
+"""Longest wait for a reply, beyond the length of an episode.  It outlasts usual outages of a mobile link."""
 BRIEF_S = 20.0
 """Longest wait for a device that may be gone."""
 
@@ -59,15 +59,15 @@ class DeviceLine:
         """A random number in all calls of this line, which tells them from those of other commands."""
 
     def call(self, order: DeviceOrder, kind: Any = None, timeout_s: float = PATIENCE_S) -> Any:
-        """Send an order, and return the answer, which has the type `kind`.  Raises SystemFailure with the device's name."""
+        """Send an order, and return the reply, which has the type `kind`.  Raises SystemFailure with the device's name."""
         data = pack_value(order)
         try:
             for start in range(0, len(data), PART_BYTES):
                 end = start + PART_BYTES
                 call = DeviceCall(request_id=next(self._ids), device=self._name, caller=self._caller, has_more=end < len(data))
-                answer, tensors = self._session.ask(call, DeviceAnswer, timeout_s, data[start:end])
-                if answer.error:
-                    raise SystemFailure(answer.error)
+                reply, tensors = self._session.ask(call, DeviceReply, timeout_s, data[start:end])
+                if reply.error:
+                    raise SystemFailure(reply.error)
             return unpack_value(b"".join(tensor.tobytes() for tensor in tensors), kind)
         except DrlctlError as exc:
             raise SystemFailure(f"device {self._name}, called through the controller: {exc}") from exc

@@ -29,7 +29,7 @@ from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker, is_
 from drlctl.site.calls import CallAnswerer
 from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
-from drlctl.site.machine import ANSWER_S, GLANCE_S, Machine, NodeOptions, exchange, read_machine, save_machine
+from drlctl.site.machine import GLANCE_S, RESPONSE_S, Machine, NodeOptions, exchange, read_machine, save_machine
 from drlctl.site.members import has_members
 from drlctl.site.tokens import MAX_HOSTS
 
@@ -162,8 +162,8 @@ class Follower:
         dealer = self._dealers[self._member.machine.controller_host]
         Poller([self._waker, *dealer.endpoints]).wait(AGAIN_S)
         self._waker.clear()
-        while self._calls.answers:
-            dealer.send(self._calls.answers.popleft())
+        while self._calls.replies:
+            dealer.send(self._calls.replies.popleft())
         dealer.look(math.inf, time.perf_counter())  # counts the traffic and fits TCP's time limit; silence never ends the connection
         # `exchange` also hands the calls that have arrived to `_calls`.
         if (membership := exchange(dealer, partial(make_query, self._member.machine), self._calls.take)) is not None:
@@ -179,7 +179,7 @@ class Follower:
         if not is_connected and at_s < self._search_at_s:
             return
         if not is_connected and len(self._dealers) == 1:  # the pause is over: open connections to all hosts
-            self._search_at_s = at_s + min(self._pause_s, ANSWER_S)
+            self._search_at_s = at_s + min(self._pause_s, RESPONSE_S)
             self._connect(self._member.machine.controller_hosts)
             return
         if is_connected:

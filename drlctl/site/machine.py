@@ -7,7 +7,7 @@ files/          its releases
 A site is a group of machines with one controller.  A membership is what the controller tells a machine: its name, its tier, the keys
 that it trusts, and the upstream servers, which are those towards the cloud.
 `join` connects with the secret key in a token (tokens.py), presents a new key of the machine, and saves the membership that it gets.
-Later queries use the machine's own key.  `_ask` tries all hosts at which the controller may be at once, and takes the first answer.
+Later queries use the machine's own key.  `_ask` tries all hosts at which the controller may be at once, and takes the first reply.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ MACHINE_NAME = "machine.json"
 SERVER_PORT = 7002
 """Not 7000, on which AirPlay listens on a Mac."""
 DEVICE_LISTEN = "tcp://127.0.0.1:7001"
-ANSWER_S = 20.0
+RESPONSE_S = 20.0
 """Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
 GLANCE_S = 4.0
 """Longest wait for the controller if the machine has joined before, and so can start without it.  Also the shortest wait for the other
@@ -191,7 +191,7 @@ def join(folder: Path, token: Token, name: str, host: str = "") -> Machine:
 def ask_membership(folder: Path, machine: Machine) -> Membership:
     """The membership as the controller tells it now.  Raises NotAllowed for a member that was removed, and PeerLost."""
     query = MembershipQuery(request_id=0)
-    return _ask(ensure_own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, ANSWER_S)[1]
+    return _ask(ensure_own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, RESPONSE_S)[1]
 
 
 def leave_site(folder: Path, machine: Machine) -> None:
@@ -205,7 +205,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
     hosts = [host] if host else token.hosts
     known = read_machine(folder)
     if known is None:
-        return _join(folder, token, name, hosts, ANSWER_S)
+        return _join(folder, token, name, hosts, RESPONSE_S)
     if known.controller_key != token.controller.hex():
         raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
     hosts = [host] if host else list(dict.fromkeys([*known.controller_hosts, *hosts]))
@@ -215,7 +215,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         if found not in known.controller_hosts:
             known = replace(known, controller_host=found)
     except (NotAllowed, InvalidConfig):  # it was removed, or has lost its key
-        return _join(folder, token, name, hosts, ANSWER_S)
+        return _join(folder, token, name, hosts, RESPONSE_S)
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
         with contextlib.suppress(NotAllowed, PeerLost, InvalidConfig, OSError):
             return _join(folder, token, name, hosts, GLANCE_S)
@@ -248,7 +248,7 @@ def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: 
 def _ask(
     own: OwnKey, controller_key: str, hosts: Sequence[str], port: int, query: JoinQuery | MembershipQuery, limit_s: float = GLANCE_S
 ) -> tuple[str, Membership]:
-    """The first of the hosts at which the controller answers, and its answer.  Raises NotAllowed and PeerLost."""
+    """The first of the hosts at which the controller answers, and its reply.  Raises NotAllowed and PeerLost."""
     began_at_s = time.monotonic()
     reached = ""
     with Context() as context, contextlib.ExitStack() as stack:
@@ -300,13 +300,13 @@ def exchange(
             dealer.send(to_frames(make_query()))
     newest = None
     while (frames := dealer.recv()) is not None:
-        answer, tensors = from_frames(frames, MAX_LIST_BYTES)
-        if isinstance(answer, DeviceCall) and on_call is not None:
-            on_call(answer, tensors)
+        reply, tensors = from_frames(frames, MAX_LIST_BYTES)
+        if isinstance(reply, DeviceCall) and on_call is not None:
+            on_call(reply, tensors)
             continue
-        if isinstance(answer, Refused):
-            raise NotAllowed(answer.message)
-        if not isinstance(answer, Membership):
-            raise MalformedMessage(f"expected a Membership from the controller, got {type(answer).__name__}")
-        newest = answer
+        if isinstance(reply, Refused):
+            raise NotAllowed(reply.message)
+        if not isinstance(reply, Membership):
+            raise MalformedMessage(f"expected a Membership from the controller, got {type(reply).__name__}")
+        newest = reply
     return newest

@@ -50,7 +50,7 @@ from drlctl.runtime.transport.sockets import Context
 
 SPLIT = "test"
 MAX_BYTES = 128 << 20
-"""Largest size of an order or an answer.  It limits the memory that the inputs of an episode take on a device."""
+"""Largest size of an order or a reply.  It limits the memory that the inputs of an episode take on a device."""
 
 
 class LoadEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -94,7 +94,7 @@ DeviceOrder = StatusQuery | LoadEpisode | PlayEpisode | StepEpisode | None
 
 
 def pack_value(value: object) -> np.ndarray:
-    """Encode an order or an answer as compressed MessagePack, uint8 [bytes]."""
+    """Encode an order or a reply as compressed MessagePack, uint8 [bytes]."""
     return np.frombuffer(zlib.compress(msgspec.msgpack.encode(value), 1), np.uint8)
 
 
@@ -103,7 +103,7 @@ def unpack_value(data: bytes, kind: Any) -> Any:
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, MAX_BYTES), type=kind)
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as exc:
-        raise MalformedMessage(f"cannot decode a call or its answer: {exc}; do both machines have the same drlctl?") from exc
+        raise MalformedMessage(f"cannot decode a call or its reply: {exc}; do both machines have the same drlctl?") from exc
 
 
 class _AllowedPolicy(msgspec.Struct):
@@ -140,7 +140,7 @@ class EpisodePlayer:
         self._system: LiveSystem | None = None
 
     def answer(self, call: DeviceCall, part: bytes) -> np.ndarray:
-        """Take a part of an order, and return the packed answer.  Raises a DrlctlError, and whatever a wrong order causes."""
+        """Take a part of an order, and return the packed reply.  Raises a DrlctlError, and whatever a wrong order causes."""
         self._received += part[: MAX_BYTES - len(self._received)]
         if call.has_more:
             return pack_value(None)

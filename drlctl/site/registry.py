@@ -1,6 +1,6 @@
 """The part of the controller that admits machines, tells them their peers, and knows which change each has confirmed.
 
-The daemon passes each query to `answer`.  Once a second it calls `follow`, and sends the memberships that `take_changes` returns.
+The daemon passes each query to `reply`.  Once a second it calls `follow`, and sends the memberships that `take_changes` returns.
 Commands such as `drlctl remove` only edit members.json, and the registry notices that the file has changed.
 
 Each change of the site has a number, and a machine confirms a change by reporting that number.
@@ -111,7 +111,7 @@ class Registry:
                 return replace(membership, machines=tuple(self.members.machines), site_config=read_site_config(self._folder))
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
-        if query.number is None or machine.tier not in TIERS:  # a command or a person asks, and wants only this one answer
+        if query.number is None or machine.tier not in TIERS:  # a command or a person asks, and wants only this one reply
             return membership
         self._followers[machine.key] = peer, query, source
         if self._find_place(machine) != machine.place:

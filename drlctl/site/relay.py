@@ -1,4 +1,4 @@
-"""The part of the controller that passes calls from its own host to devices, and their answers back.
+"""The part of the controller that passes calls from its own host to devices, and their replies back.
 
 With a call, a command asks a device for its status, or to load or play an episode.  A call is open until the device has answered.
 A device may listen only on its loopback, or be behind NAT.  So calls take the connection on which the device follows its membership.
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from drlctl.runtime.keys.keyring import Holder
-from drlctl.runtime.messages import DeviceAnswer, DeviceCall
+from drlctl.runtime.messages import DeviceCall, DeviceReply
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.sockets import Router
@@ -37,9 +37,9 @@ class Relay:
         if device in self._open:
             router.send(connection, self._open[device].frames)
 
-    def forward(self, router: Router, sender: Holder, peer: bytes, message: DeviceCall | DeviceAnswer, frames: Sequence[Frame]) -> None:
+    def forward(self, router: Router, sender: Holder, peer: bytes, message: DeviceCall | DeviceReply, frames: Sequence[Frame]) -> None:
         """Pass on the `frames` of a message that came on the connection `peer`.  `sender`: the holder of that connection's key."""
-        if isinstance(message, DeviceAnswer):
+        if isinstance(message, DeviceReply):
             waiting = self._open.get(sender.name)
             if waiting is not None and waiting.request_id == message.request_id:
                 router.send(self._open.pop(sender.name).caller, frames)
@@ -56,4 +56,4 @@ class Relay:
 
 
 def _refuse(router: Router, call: _OpenCall, error: str) -> None:
-    router.send(call.caller, to_frames(DeviceAnswer(request_id=call.request_id, error=error)))
+    router.send(call.caller, to_frames(DeviceReply(request_id=call.request_id, error=error)))

@@ -150,10 +150,10 @@ def _echo(count: int) -> list[float]:
                 there.wait(0.01)  # not connected yet
             received = router.recv() if there.wait(ECHO_TIMEOUT_S) else None
             if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S):
-                answer = dealer.recv()
+                response = dealer.recv()
             else:
-                answer = None
-            if answer is None or from_frames(answer)[0] != Ping(sequence=sequence):
+                response = None
+            if response is None or from_frames(response)[0] != Ping(sequence=sequence):
                 raise OSError(f"echo {sequence} did not come back within {ECHO_TIMEOUT_S:g} s")
             seconds.append(time.perf_counter() - started_s)
     return seconds

@@ -37,7 +37,7 @@ class Advice:
 
         objective = model.objective
         self._miss_prices = (objective.miss + objective.error * (1 - model.mean("expected_error")))[:, None]
-        """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
+        """[D, 1] what a miss adds to the cost: its own weight, and that of the correct prediction which is lost."""
 
     def narrow(self, allowed: BoolArray, timeline: Timeline) -> BoolArray:
         """The action mask. At least one of the allowed decisions remains."""

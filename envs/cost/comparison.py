@@ -43,7 +43,7 @@ class RequestComparer:
         """The latency and the computing time of each tier that the request used; empty if the request tells nothing about them.
 
         A request that missed its deadline has no times of tiers.  If it should have needed less than half of the deadline, its tiers
-        share the unexplained time.  So a tier that has become too slow for any answer is noticed too.
+        share the unexplained time.  So a tier that has become too slow for any prediction is noticed too.
         On a tier with several cores, any time between the multi-threaded and the single-threaded time counts as expected.
         """
         seen = self._map_direct_route(observation, ended.decision)
@@ -102,7 +102,7 @@ class RequestComparer:
         return {"latency": whole, **{tier: times for tier, times in tiers if times.expected_s > 0}}
 
     def compute_cost(self, ended: Ended, *, by_label: bool = False) -> float:
-        """The price of a request.  An answer counts as wrong with the profile's error rate.
+        """The price of a request.  A prediction counts as wrong with the profile's error rate.
 
         `by_label`: the request's label says whether it is wrong, if it has one.
         """

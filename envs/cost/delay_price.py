@@ -24,9 +24,9 @@ from drlctl.envs.observation_batch import FloatArray
 
 OF_LATENCY = 1 / 3
 """Share of the price of latency."""
-OF_WORSE_ANSWER, LEAST_WORSE_ANSWER = 0.2, 0.03
-"""A delay of one deadline costs OF_WORSE_ANSWER times the geometric mean of the prices of a miss and of a slow, wrong answer.
-The price of that answer includes the share LEAST_WORSE_ANSWER of a miss."""
+OF_WORSE_PREDICTION, LEAST_WORSE_PREDICTION = 0.2, 0.03
+"""A delay of one deadline costs OF_WORSE_PREDICTION times the geometric mean of the prices of a miss and of a slow, wrong prediction.
+The price of that answer includes the share LEAST_WORSE_PREDICTION of a miss."""
 PER_ARRIVAL, MOST_ARRIVALS = 0.7, 1000.0
 """That cost grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.  The limit keeps it finite in float32."""
 OF_FULL_DEVICE = 0.3
@@ -47,9 +47,9 @@ def price_delay(
     `num_arriving`: the number of requests that arrive while the present backlog lasts.
     """
     deadline_s = np.maximum(deadline_s, SHORTEST_S)
-    slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_ANSWER * per_miss)
-    of_worse_answer = OF_WORSE_ANSWER * np.sqrt(per_miss * slow_and_wrong) / deadline_s
-    return OF_LATENCY * objective.latency_per_s + of_worse_answer * (1 + PER_ARRIVAL * num_arriving)
+    slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_PREDICTION * per_miss)
+    of_worse_prediction = OF_WORSE_PREDICTION * np.sqrt(per_miss * slow_and_wrong) / deadline_s
+    return OF_LATENCY * objective.latency_per_s + of_worse_prediction * (1 + PER_ARRIVAL * num_arriving)
 
 
 class DelayPrice:

@@ -1,6 +1,6 @@
 """Exit paths of a decision: the exits at which its requests can leave, with their shares and costs.
 
-A network is a chain of stages.  An exit is a place after a stage at which a head, the exit's own output layers, can give the answer.
+A network is a chain of stages.  An exit is a place after a stage at which a head, the exit's own output layers, can give the prediction.
 With early exit, a request leaves at the first exit that is confident enough.
 A split is a part of the profile's examples, such as "validation".
 
@@ -14,7 +14,7 @@ and the heads of all exits on the way.  So an exit path is predicted, simulated 
 A cascade has two exit paths: its first step alone, and that step followed by the escalation.
 
 Two simplifications: the exit of each example is the one measured without a codec, although a lossy codec changes the confidence.  If a
-lossy codec is used on both links, an answer counts as right if it is right with the codec on each link alone.
+lossy codec is used on both links, a prediction counts as right if it is right with the codec on each link alone.
 """
 
 from __future__ import annotations
@@ -101,8 +101,8 @@ def _list_cascade_paths(profile: Profile, decision: Decision, split: str, escala
     return [first, second._replace(device_s=first.device_s + second.device_s, memory_bytes=second.memory_bytes + device_bytes)]
 
 
-def find_right_answers(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
-    """bool [examples]: whether the answer is right for each example of the split if the request leaves at `exit`."""
+def find_correct_predictions(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
+    """bool [examples]: whether the prediction is right for each example of the split if the request leaves at `exit`."""
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
     right = read_bits(variant.correct[split][exit])
@@ -183,5 +183,5 @@ def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) 
 def _compute_error(profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None) -> float:
     if leaves is None and not decision.early_exit and decision.codec == "identity":
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
-    right = find_right_answers(profile, decision, exit, split)
+    right = find_correct_predictions(profile, decision, exit, split)
     return 1.0 - float(right[leaves].mean() if leaves is not None else right.mean())

@@ -301,10 +301,10 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
 
 
 def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
-    """The times of the answer's way back on uplink and wan: [V, COLUMNS] each, or with Inputs [V, N]."""
+    """The times of the response's way back on uplink and wan: [V, COLUMNS] each, or with Inputs [V, N]."""
     return (
-        uses["uplink"] * (row["uplink_delay_s"] + row["uplink_answer_s"]),
-        uses["wan"] * (row["wan_delay_s"] + row["wan_answer_s"]),
+        uses["uplink"] * (row["uplink_delay_s"] + row["uplink_response_s"]),
+        uses["wan"] * (row["wan_delay_s"] + row["wan_response_s"]),
     )
 
 

@@ -12,7 +12,7 @@ A request passes up to five queues:
 
 So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller.  The backlogs of edge and cloud are those
 that the device expects (runtime/core/device/routes.py).  `overheads.base_s` delays no arrival, because it is partly before the
-observation and partly after the answer.
+observation and partly after the response.
 
 With late(k) = backlog of queue k - service times and delays before it, the total wait up to queue k is
 
@@ -23,7 +23,7 @@ So the latency needs one matrix product (envs/cost/latency.py) and one maximum.
 These are computed for each exit path (envs/cost/exit_paths.py).  Latency, probability of a miss, and cost of a decision are the means
 over its exit paths.
 
-The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
+The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong response.
 The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for waking it (the promotion), and for the time that it stays awake longer (the tail).  Later
@@ -254,10 +254,10 @@ class Predictor:
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         timeline.sending[...] = timeline.uplink_s
         if self._radio is not None:
-            until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
+            until_response_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
-            # The radio is idle twice: before the request, and until its answer.  Item 1 of a wake cost is its energy.
-            joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
+            # The radio is idle twice: before the request, and until its response.  Item 1 of a wake cost is its energy.
+            joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_response_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
         elif had_factors:
             timeline.extra_joules[:] = 0.0  # the buffer still has the joules of the last call
@@ -380,7 +380,7 @@ class Predictor:
         there until it reaches the next queue that it uses.
         """
         uplink_back_s, wan_back_s = compute_returns_s(self.uses, timeline.inputs)
-        # `reached_s` is built backwards, from the time at which the answer is ready.  It ends as five arrays [V, N]: the arrivals at
+        # `reached_s` is built backwards, from the time at which the response is ready.  It ends as five arrays [V, N]: the arrivals at
         # uplink, edge, wan and cloud, and that time.  An unused queue gets the time of the next entry.
         reached_s = [timeline.latency_s - timeline.wait_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s]
         for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
@@ -446,7 +446,7 @@ def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
 
 
 def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
-    """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong answer."""
+    """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong response."""
     charged, sending, one, miss, extra_joules = np.eye(len(CHARGES))
 
     def build_constant(name: str) -> FloatArray:

@@ -71,7 +71,7 @@ STATE_FIELDS = (
     Field("mean_neighbours_load", "recent mean of that", "its capacity", 0, BOUND),
     Field("radio_idle", "time since the radio's last transmission; above 1 it sleeps; 0 without a tail", "its tail", 0, BOUND),
     Field("latency_price", "sqrt(price of a latency of T / M)", "1", 0, 1),
-    Field("error_price", "sqrt(price of a wrong answer / M)", "1", 0, 1),
+    Field("error_price", "sqrt(price of a wrong prediction / M)", "1", 0, 1),
     Field("byte_price", "sqrt(price of the candidates' mean bytes / M)", "1", 0, 1),
     Field("joule_price", "sqrt(price of the energy of the candidates' mean time on the device / M)", "1", 0, 1),
     Field("log_others", "ln(1 + other devices that use the edge), up to 31 of them", "2", 0, BOUND),

@@ -43,7 +43,7 @@ class _Question(NamedTuple):
     observation: Observation
     """Its `request_id` is the request's index in the episode."""
     request_id: int
-    """The device's id, which the answer must repeat."""
+    """The device's id, which the prediction must repeat."""
     at_s: float
 
 

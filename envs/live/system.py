@@ -33,7 +33,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS
 from drlctl.runtime.errors import DrlctlError, SystemFailure
 from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.inference.quality import KINDS, make_answer_kind
+from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.messages import (
     Decided,
     Decision,
@@ -53,7 +53,7 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 """Time after a deadline within which an outcome must arrive, else the system has failed."""
 DRAIN_S = 60.0
 """Longest wait for real links to carry the messages of the last episode."""
@@ -101,9 +101,9 @@ class LiveSystem:
         self._profile = profile
         self._nodes = nodes
         self._wants_objects = manifest.is_detector
-        kind = KINDS[BOXES] if manifest.is_detector else make_answer_kind(manifest)
-        self._judged_kind = kind if manifest.answer != CLASS and examples.has_labels else None
-        """The kind of answer, if judging it needs the output tensors; None for classes and for examples without labels."""
+        kind = KINDS[BOXES] if manifest.is_detector else make_prediction_kind(manifest)
+        self._judged_kind = kind if manifest.prediction_type != CLASS and examples.has_labels else None
+        """The kind of prediction, if judging it needs the output tensors; None for classes and for examples without labels."""
         self._version = manifest.version
         self._background = make_background_decision(scenario.background, manifest.model, manifest.exit_ends)
         self._changed = threading.Condition()
@@ -164,7 +164,7 @@ class LiveSystem:
             self._restart_other_clients(self.job, seed)
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
-        self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
+        self._await(lambda: self._started_seed == seed, RESPONSE_S, "the nodes did not start the episode")
         return self.wait(count)
 
     def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
@@ -173,15 +173,15 @@ class LiveSystem:
             if place.client > 0:
                 with Session(self._context, place.address) as device:
                     device.send(StartEpisode(seed=seed, starts_in_s=PREPARE_S, is_guest=True))
-                    if device.receive(ANSWER_S) is None:
-                        raise SystemFailure(f"the training job's client at {place.address} did not start the episode in {ANSWER_S:g} s")
+                    if device.receive(RESPONSE_S) is None:
+                        raise SystemFailure(f"the training job's client at {place.address} did not start the episode in {RESPONSE_S:g} s")
 
     def _drain(self) -> None:
         """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""
         with Session(self._context, self._device.address) as device:
-            for _ in range(round(DRAIN_S / ANSWER_S)):  # an outage may lose the message
+            for _ in range(round(DRAIN_S / RESPONSE_S)):  # an outage may lose the message
                 device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
-                if device.receive(ANSWER_S) is not None:
+                if device.receive(RESPONSE_S) is not None:
                     return
         raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
 
@@ -198,14 +198,14 @@ class LiveSystem:
     def wait(self, count: Callable[[int], None] | None = None) -> SystemStep:
         """Wait until a request needs a decision or the episode is over.  `count` gets the number of outcomes meanwhile.
 
-        Raises SystemFailure if no outcome arrives for a request's timeout plus ANSWER_S.
+        Raises SystemFailure if no outcome arrives for a request's timeout plus RESPONSE_S.
         """
         with self._changed:
             episode = self._episode
             if episode is None:
                 raise SystemFailure("no episode runs; call reset first")
             workload = self.scenario.workload
-            patience_s = workload.deadline_s + workload.grace_s + ANSWER_S
+            patience_s = workload.deadline_s + workload.grace_s + RESPONSE_S
             last_s = time.perf_counter()
             seen = episode.num_events
             while True:
@@ -320,7 +320,7 @@ class LiveSystem:
                 waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
-                fresh=self._is_guest or due.is_repeated,  # or else the answer to the withdrawn request would be reused
+                fresh=self._is_guest or due.is_repeated,  # or else the prediction to the withdrawn request would be reused
                 with_output=self._judged_kind is not None,
                 wants_objects=self._wants_objects,
                 version=self._version,
@@ -344,10 +344,10 @@ class LiveSystem:
     def _send(self, dealer: Dealer | None, frames: list[Frame]) -> None:
         if dealer is None:
             raise SystemFailure("background load needs the address of the edge")
-        until_s = time.perf_counter() + ANSWER_S
+        until_s = time.perf_counter() + RESPONSE_S
         while not dealer.send(frames):  # fails until the connection is there
             if time.perf_counter() > until_s or self._closing:
-                raise SystemFailure(f"a node accepted no message within {ANSWER_S:g} s; is its process running?")
+                raise SystemFailure(f"a node accepted no message within {RESPONSE_S:g} s; is its process running?")
             self._poller.wait(0.001)
 
     def _receive(self) -> None:
@@ -362,7 +362,7 @@ class LiveSystem:
                     self._started_seed = message.seed
                     self._changed.notify_all()
         while self._edge is not None and self._edge.recv() is not None:
-            pass  # nothing needs the answers to the background load
+            pass  # nothing needs the predictions to the background load
 
     def _add_observation(self, observation: Observation) -> None:
         with self._changed:
@@ -370,18 +370,18 @@ class LiveSystem:
                 self._episode.add_observation(observation, time.perf_counter())
                 self._changed.notify_all()
 
-    def _add_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray]) -> None:
+    def _add_outcome(self, outcome: Outcome, prediction: Sequence[np.ndarray]) -> None:
         with self._changed:
             episode = self._episode
             if (
                 episode is not None
                 and (index := episode.end_request(outcome.request_id, time.perf_counter(), outcome.decided_by)) is not None
             ):
-                self._ended.append(self._complete_outcome(outcome, answer, episode, index))
+                self._ended.append(self._complete_outcome(outcome, prediction, episode, index))
                 self._changed.notify_all()
 
-    def _complete_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
-        """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
+    def _complete_outcome(self, outcome: Outcome, prediction: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
+        """Add the latency on the client's clock, the correctness of the prediction, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
@@ -393,7 +393,7 @@ class LiveSystem:
             leakage = self._profile.find_leakage(outcome)
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged_kind is not None:
-            right = self._judged_kind.is_right(answer, label) if answer else None
+            right = self._judged_kind.is_right(prediction, label) if prediction else None
         elif outcome.prediction is not None and label >= 0:  # the examples of a model without data have no labels
             right = bool(outcome.prediction == label)
         else:

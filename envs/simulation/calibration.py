@@ -140,7 +140,7 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
 
 
 def _pair_answered(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
-    """The live and the simulated outcome of each request that has an answer in both."""
+    """The live and the simulated outcome of each request that has a prediction in both."""
     pairs = [(outcome, simulated[request_id]) for request_id, outcome in live.items() if request_id in simulated]
     return [(real, modelled) for real, modelled in pairs if real.status == modelled.status == "ok"]
 

@@ -56,7 +56,7 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
-        features.append("workload.inputs.perturbation (its effect on answers)")
+        features.append("workload.inputs.perturbation (its effect on predictions)")
     if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
         features.append("codecs (the combined error of a lossy codec on two links, and its effect on early exits)")
     return tuple(features)
@@ -78,7 +78,7 @@ def describe_unmodelled(texts: Iterable[str]) -> list[str]:
 def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
     config = scenario.topology.tier(tier)
     if config.cache is not None:
-        yield f"{tier}.cache (reused answers)"
+        yield f"{tier}.cache (reused predictions)"
     if config.filter is not None and scenario.workload.inputs.stream:
         yield f"{tier}.filter (frames without a change)"
     if _differs_from_edf(config.tenancy):

@@ -57,7 +57,7 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
 }
 """Column -> its value for a record; None if that is not known.
 
-A request without an answer is not `right`, and its `latency_s` is at least its deadline, so that an early refusal is not fast.
+A request without a prediction is not `right`, and its `latency_s` is at least its deadline, so that an early refusal is not fast.
 """
 
 

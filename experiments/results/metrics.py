@@ -131,7 +131,7 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compute_accuracy(results: Results) -> float | None:
-    """Right answers per request; a request without an answer counts as wrong.  None if the answers have no labels."""
+    """Correct predictions per request; a request without a prediction counts as wrong.  None if the predictions have no labels."""
     num_requests = len(results.get_known("cost"))
     right = results.get_known("right")
     # `right` is known for failed requests even without labels.  So some other request must have it too, unless all have failed.
@@ -243,7 +243,7 @@ METRICS: tuple[Metric, ...] = (
         meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
     ),
     Metric(
-        key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_make_mean("reused"),
+        key="reused_fraction", column="reused", name="reused predictions", unit=PERCENT, compute=_make_mean("reused"),
         better="neither", meaning="requests answered from a cache or by the frame filter", shown_in=("techniques",),
     ),
     Metric(

@@ -31,7 +31,7 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
     labels: np.ndarray
     """int64 [N], indices of the manifest's classes; -1 without data. In training also [N, ...], one for each position.
 
-    For other answers than classes: the expected ones in their compact form (runtime/inference/quality.py), [N, ...]."""
+    For other predictions than classes: the expected ones in their compact form (runtime/inference/quality.py), [N, ...]."""
     further: tuple[np.ndarray, ...] = ()
     """The further inputs of a model with several, each like `images`."""
 
@@ -42,7 +42,7 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_labels(self) -> bool:
-        """Whether the right answers are known; those of random inputs are not."""
+        """Whether the correct predictions are known; those of random inputs are not."""
         return _are_known(self.labels)
 
     def select_rows(self, index: np.ndarray | slice) -> Examples:
@@ -102,7 +102,7 @@ def has_labels(directory: Path, split: str) -> bool:
 
 
 def _are_known(labels: np.ndarray) -> bool:
-    # Only class numbers, [N], use -1 for an unknown answer.
+    # Only class numbers, [N], use -1 for an unknown prediction.
     return labels.ndim > 1 or bool(np.any(labels >= 0))
 
 

@@ -26,8 +26,8 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.artifacts import MAX_ASKED_CHUNKS
 from drlctl.runtime.transport.session import Session
 
-ANSWER_S = 10.0
-"""Longest wait for an answer of the controller."""
+RESPONSE_S = 10.0
+"""Longest wait for a prediction of the controller."""
 AGAIN_S = 1.0
 """First wait before the open queries are repeated. It adapts to slow links."""
 QUEUE_S = 0.03
@@ -55,7 +55,7 @@ class DownloadWindow:
     def adapt(self, num_bytes: int, round_trip_s: float, *, was_alone: bool) -> None:
         """Resize the window after a chunk of `num_bytes` has arrived. In one round trip, the window at most doubles or halves.
 
-        `was_alone`: no other chunk arrived between this chunk's query and its answer, so it did not wait behind the download itself.
+        `was_alone`: no other chunk arrived between this chunk's query and its prediction, so it did not wait behind the download itself.
         """
         self._least_s = round_trip_s if was_alone else min(self._least_s, round_trip_s)  # the route may have become longer
         self._recent_s.append(round_trip_s)
@@ -65,8 +65,8 @@ class DownloadWindow:
 
 
 def fetch_manifest(session: Session, model: str) -> Manifest:
-    """Ask a device for the manifest of a model. Raises the errors of `Session.ask`, and UnknownModel for an invalid answer."""
-    _, tensors = session.ask(ManifestQuery(request_id=0, model=model), ManifestFound, ANSWER_S)
+    """Ask a device for the manifest of a model. Raises the errors of `Session.ask`, and UnknownModel for an invalid prediction."""
+    _, tensors = session.ask(ManifestQuery(request_id=0, model=model), ManifestFound, RESPONSE_S)
     manifest = parse_manifest(b"".join(tensor.tobytes() for tensor in tensors), f"the manifest of {model!r} from {session.address}")
     if manifest.model != model:
         raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
@@ -131,8 +131,8 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
     wait_s = AGAIN_S
     heard_at_s = time.perf_counter()
     while offset < file.num_bytes:
-        if time.perf_counter() - heard_at_s > ANSWER_S:
-            raise PeerLost(f"{session.address} did not deliver file {file.sha256[:12]} within {ANSWER_S:g} s")
+        if time.perf_counter() - heard_at_s > RESPONSE_S:
+            raise PeerLost(f"{session.address} did not deliver file {file.sha256[:12]} within {RESPONSE_S:g} s")
         while next_offset < file.num_bytes and next_offset + window.chunk_bytes <= offset + window.num_bytes:
             session.send(ChunkQuery(sha256=file.sha256, offset=next_offset, max_bytes=window.chunk_bytes))
             asked_at_s.setdefault(next_offset, time.perf_counter())
@@ -147,10 +147,10 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
                 if chunk.num_bytes != file.num_bytes:
                     raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got one of {chunk.num_bytes}")
                 sent_at_s = asked_at_s.pop(chunk.offset, -math.inf)
-                round_trip_s = min(time.perf_counter() - sent_at_s, ANSWER_S)
+                round_trip_s = min(time.perf_counter() - sent_at_s, RESPONSE_S)
                 window.adapt(tensor.nbytes, round_trip_s, was_alone=sent_at_s >= heard_at_s)
                 heard_at_s = time.perf_counter()
-                wait_s = min(AGAIN_S + round_trip_s, ANSWER_S)
+                wait_s = min(AGAIN_S + round_trip_s, RESPONSE_S)
                 yield offset, tensor.tobytes()[offset - chunk.offset :]
                 offset = chunk.offset + tensor.nbytes
                 next_offset = max(next_offset, offset)

@@ -35,7 +35,7 @@ MIN_EXAMPLES = 10
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """The answers of one lossy choice, compared with the exact ones (runtime/models/building/evidence.py)."""
+    """The predictions of one lossy choice, compared with the exact ones (runtime/models/building/evidence.py)."""
 
     techniques: tuple[str, ...]
     """The names with which an owner allows the choice."""

@@ -7,7 +7,7 @@ With S stages, and exit e after n_e stages:
     exit segment  "i-jxe"  stages [i, j) and the head of exit e, j = n_e       cut i -> logits
 
 Cut k is the boundary before stage k. Cut 0 is the raw input. A cut may have several tensors.
-The head of an exit is the layers that turn the tensors of its cut into an answer.
+The head of an exit is the layers that turn the tensors of its cut into a prediction.
 A node runs a segment in a session of ONNX Runtime. Reference seconds are computing times on the host that built the model.
 """
 
@@ -90,13 +90,13 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     weights: StoredFile | None = None
     """safetensors file with the large tensors, each once. None if there are none."""
     outputs: tuple[tuple[TensorSpec, ...], ...] = ()
-    """Tensors of each exit's answer: logits of a classifier, an image, or several such as classes and boxes."""
+    """Tensors of each exit's prediction: logits of a classifier, an image, or several such as classes and boxes."""
     stage_reference_s: tuple[float, ...]
     """Median seconds of each stage on the host that built the model. Emulated tiers multiply these."""
     head_reference_s: tuple[float, ...]
     """Median seconds of each exit's head on the host that built the model."""
     accuracy: dict[str, tuple[float, ...]]
-    """Split ("validation", "test") -> share of right answers of each exit. Empty for models without data."""
+    """Split ("validation", "test") -> share of correct predictions of each exit. Empty for models without data."""
     largest_difference: float | None = None
     """Largest absolute difference of an output value to that of the untouched model, at any cut.  None: they could not be compared."""
     exit_thresholds: tuple[float, ...] = ()
@@ -175,8 +175,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     model: str
     classes: tuple[str, ...]
     """Names of the classes of a classifier or detector. Empty for other models, and for those that were not trained."""
-    answer: str = "class"
-    """Kind of the answer (runtime/inference/quality.py)."""
+    prediction_type: str = msgspec.field(name="answer", default="class")
+    """Kind of the prediction (runtime/inference/quality.py)."""
     reading: Reading = Reading()
     num_stages: int
     exit_ends: tuple[int, ...]
@@ -192,7 +192,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     text: TextInput | None = None
     """None: requests of this model cannot be plain text."""
     output_names: tuple[str, ...] = ()
-    """Names of the tensors of the last exit's answer, such as the keys of a dictionary."""
+    """Names of the tensors of the last exit's prediction, such as the keys of a dictionary."""
     own_inputs: tuple[TensorType, ...] = ()
     """The inputs of a user's network, which its first stage takes, and which a request may have in place of an image.
 
@@ -221,7 +221,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @functools.cached_property
     def version(self) -> str:
-        """Hash of everything that decides the answers. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
+        """Hash of everything that decides the predictions. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
         return compute_version(self)
 
     def check(self, decision: Decision) -> None:
@@ -497,7 +497,7 @@ class _Format(msgspec.Struct):
 def parse_manifest(data: bytes, origin: str) -> Manifest:
     """Decode a manifest. `origin` names it in errors.
 
-    Raises UnknownModel if it is corrupt, has another format, or has an unknown field that may change the answers.
+    Raises UnknownModel if it is corrupt, has another format, or has an unknown field that may change the predictions.
     """
     try:
         found = msgspec.json.decode(data, type=_Format).format

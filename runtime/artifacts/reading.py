@@ -1,4 +1,4 @@
-"""The meaning of a model's outputs: which of them have the answer, and how classes and objects are read from them."""
+"""The meaning of a model's outputs: which of them have the prediction, and how classes and objects are read from them."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ CLASS = "class"
 LABELS = "labels"
 BOXES = "boxes"
 TENSORS = "tensors"
-"""The kinds of answers.  The full list is in runtime/inference/quality.py."""
+"""The kinds of predictions.  The full list is in runtime/inference/quality.py."""
 
 LOGITS = "logits"
 PROBABILITIES = "probabilities"
 MIN_LABEL_PROBABILITY = 0.5
-"""In a multi-label answer, a label counts if it is more likely than not."""
+"""In a multi-label prediction, a label counts if it is more likely than not."""
 BINARY_TO_PAIR = {LOGITS: ((-0.5, 0.5), (0, 0)), PROBABILITIES: ((-1, 1), (1, 0))}
 """Gain and offset that turn the single score of a binary classifier into one for each class."""
 
 
 class Reading(msgspec.Struct, frozen=True, kw_only=True):
-    """How the answer is read from the outputs of a model."""
+    """How the prediction is read from the outputs of a model."""
 
     outputs: tuple[Count, ...] = (0,)
-    """Indices of the outputs that have the answer.  For boxes, they are in the order of their layout."""
+    """Indices of the outputs that have the prediction.  For boxes, they are in the order of their layout."""
     scores: Literal["logits", "probabilities"] = "logits"
     """What the model returns for its classes."""
     boxes: str = ""
@@ -58,7 +58,7 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
         return np.log(np.maximum(values, 1e-300))
 
     def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
-        """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
+        """Scores [..., C] of a prediction of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
         values = self.expand_scores(scores) if self.is_binary else scores.astype(np.float64)
         if self.scores == PROBABILITIES:
             return values

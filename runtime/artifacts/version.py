@@ -1,4 +1,4 @@
-"""The version of a model: a hash of everything in its manifest that decides the answers."""
+"""The version of a model: a hash of everything in its manifest that decides the predictions."""
 
 from __future__ import annotations
 

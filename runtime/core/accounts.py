@@ -47,7 +47,7 @@ MOST_MISSES, MISS_RANGE = 20.0, 100.0
 HIGH_DEBT = 0.9
 """A goal is at risk once its debt reaches this share of the maximum.  The goal `in_time` must also have used half of its misses."""
 HEARTBEAT_BYTES = 1300.0
-"""The modelled traffic of a ping with its answer."""
+"""The modelled traffic of a ping with its response."""
 CONTROL_SHARE = 0.025
 """Heartbeats, probes, reports and the requests in reports each get about this share of the traffic."""
 
@@ -87,7 +87,7 @@ class Accounts:
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
     request_joules: float = 0.0
-    """The recent mean energy of a computed answer; 0 before the first one."""
+    """The recent mean energy of a computed response; 0 before the first one."""
     responses: Window = field(default_factory=Window)
     degraded: Window = field(default_factory=Window)
     """The degraded ones among the responses.  Both are counted while graceful degradation is on."""
@@ -175,7 +175,7 @@ def spend(budget: Budget, amount: float) -> None:
 
 
 def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
-    """Charge the energy of a request that has ended, without heartbeats.  `is_computed`: it got an answer that was not reused."""
+    """Charge the energy of a request that has ended, without heartbeats.  `is_computed`: it got a response that was not reused."""
     spend(accounts.energy, joules)
     if is_computed:
         share = NEW_SHARE if accounts.request_joules else 1.0

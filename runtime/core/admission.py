@@ -6,7 +6,7 @@
 Each node applies the rule to its own queue, whose state it knows. It assumes that the request waits nowhere else. So a
 request that waits nowhere is refused only if it cannot be on time at all.
 
-Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many answers would be late.
+Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many responses would be late.
 The simulators use the same rule.
 """
 

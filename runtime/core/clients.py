@@ -1,4 +1,4 @@
-"""The clients of a node, which own requests, episodes and cached answers.
+"""The clients of a node, which own requests, episodes and cached responses.
 
 The peer is here the connection from which a message came.  It may forward the requests of several clients, which it tells apart by numbers.
 This node gives each pair of peer and number a number of its own.  That is a part of a request's local id, so ids of clients never collide.

@@ -1,7 +1,7 @@
 """The start of clients' episodes on one node and on the upstream nodes.
 
     StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the rates of its links up (`begin`)
-    EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and the rates are measured (`answer`)
+    EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and the rates are measured (`reply`)
 
 NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the time zero of its episode.
 A guest is a client whose episode must not reset what it shares with other clients.

@@ -45,19 +45,19 @@ class ServerWork(msgspec.Struct, frozen=True):
 
 NOTHING_AHEAD = WorkAhead()
 NO_WORK = ServerWork()
-LARGE_ANSWER_BYTES = 1 << 20
+LARGE_RESPONSE_BYTES = 1 << 20
 """A larger response would block a slow downlink for too long to be simply tried."""
 DOWNLINK_FACTOR = 2.0
 """For such a response, an unmeasured downlink is assumed to be this many times as fast as the uplink."""
 
 
-def assume_downlink(link: LinkView, answer_bytes: int) -> LinkView:
+def assume_downlink(link: LinkView, response_bytes: int) -> LinkView:
     """The link, with an assumed sending time for a large response that no recent measurement covers."""
-    if answer_bytes <= max(LARGE_ANSWER_BYTES, link.answer_s and 2 * link.answer_bytes):
+    if response_bytes <= max(LARGE_RESPONSE_BYTES, link.response_s and 2 * link.response_bytes):
         return link
-    is_measured = link.answer_s and link.answer_bytes > LARGE_ANSWER_BYTES  # a small response may have passed in a burst
-    bytes_per_s = link.answer_bytes / link.answer_s if is_measured else DOWNLINK_FACTOR * link.rate_bytes_per_s
-    return replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / bytes_per_s)
+    is_measured = link.response_s and link.response_bytes > LARGE_RESPONSE_BYTES  # a small response may have passed in a burst
+    bytes_per_s = link.response_bytes / link.response_s if is_measured else DOWNLINK_FACTOR * link.rate_bytes_per_s
+    return replace(link, response_bytes=response_bytes, response_s=response_bytes / bytes_per_s)
 
 
 class Estimator:
@@ -95,9 +95,9 @@ class Estimator:
         estimate.edge_load_s = edge.load_s
         estimate.cloud_load_s = cloud.load_s
         load = peer.expect_load(request, at_s)
-        answer_bytes = self.sizes.estimate_answer_bytes(request)
-        uplink = assume_downlink(up.view_link(at_s), answer_bytes)
-        answer_s = uplink.answer_s and uplink.expect_answer_s(answer_bytes)
+        response_bytes = self.sizes.estimate_response_bytes(request)
+        uplink = assume_downlink(up.view_link(at_s), response_bytes)
+        response_s = uplink.response_s and uplink.expect_response_s(response_bytes)
 
         sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         link_backlog_s = (uplink.outstanding_bytes + ahead.uplink_bytes) / link.rate_bytes_per_s
@@ -105,26 +105,26 @@ class Estimator:
         at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead.edge_s, edge.expected_s) + wan_s
         estimate.arrives_at_s = at_s + arrives_s
         computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud.expected_s)
-        estimate.expected_at_s = at_s + estimate_done_s(computed_s, load.downlink_s, answer_s)
-        estimate.answer_bytes = answer_bytes
-        estimate.answer_s = answer_s
-        estimate.link_s = max(sending_s, answer_s)
+        estimate.expected_at_s = at_s + estimate_done_s(computed_s, load.downlink_s, response_s)
+        estimate.response_bytes = response_bytes
+        estimate.response_s = response_s
+        estimate.link_s = max(sending_s, response_s)
 
         estimate.upstream_s = edge.least_s + wan_delays_s + cloud.least_s
         estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, at_s) + 2 * link.delay_s + estimate.upstream_s
         estimate.least_s += estimate.remainder_s
 
-        return_s = answer_s + link_estimate.estimate_extra_delay_s(link)
+        return_s = response_s + link_estimate.estimate_extra_delay_s(link)
         if plan.top == EDGE:
             last_server = edge.load_s, edge.busy_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
             estimate.surplus_s = compute_surplus_s(load.edge_s - arrives_s, edge.expected_s, edge.busy_s)
         else:
             last_server = cloud.load_s, cloud.busy_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
             estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud.expected_s, cloud.busy_s)
-        downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, answer_s, answer_s)
+        downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, response_s, response_s)
         estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
         estimate.window_share = compute_window_share(*last_server, up.num_others)
-        estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
+        estimate.link_share = compute_window_share(response_s, return_s, computed_s, 0.0, 0)
         return estimate
 
     def _estimate_own_stages_s(self, attempt: Attempt, ahead: WorkAhead, at_s: float) -> float:

@@ -44,8 +44,8 @@ class Estimate:
     edge_load_s: float = 0.0
     cloud_load_s: float = 0.0
     """What it adds to the backlogs of edge and cloud."""
-    answer_bytes: int = 0
-    answer_s: float = 0.0
+    response_bytes: int = 0
+    response_s: float = 0.0
     """The time for which its response occupies the downlink."""
     link_s: float = 0.0
     """The time for which it occupies the busier direction of the link."""

@@ -332,7 +332,7 @@ class NodeMachine:
     def make_pong(
         self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0
     ) -> messages.Pong:
-        """The answer to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
+        """The response to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
         up = self.peers.up
         links = tuple(up.list_link_views(at_s)) if up is not None else ()
         # The share on this node, then the one that the upstream node has reported about itself.
@@ -395,16 +395,16 @@ class NodeMachine:
         return not self.pipeline.requests and not self.down.is_needed(at_s)
 
     def on_fault(self, event: Event, exc: Exception) -> None:
-        """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no answer is possible."""
+        """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no response is possible."""
         self.pipeline.note_fault(event, exc)
         self.notify(Faulted(event))
         if isinstance(event, Received) and event.source == "down":
-            answer = _make_fault_answer(event.message)
-            self.out.append(events.CutOff(peer=event.peer) if answer is None else self.down.send_control(event.peer, answer))
+            response = _make_fault_reply(event.message)
+            self.out.append(events.CutOff(peer=event.peer) if response is None else self.down.send_control(event.peer, response))
 
 
-def _make_fault_answer(message: messages.Message) -> messages.Message | None:
-    """The answer to a message that caused an error; None if its sender expects none."""
+def _make_fault_reply(message: messages.Message) -> messages.Message | None:
+    """The response to a message that caused an error; None if its sender expects none."""
     request_id = getattr(message, "request_id", None)
     if not isinstance(request_id, int):
         return None

@@ -79,7 +79,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 @dataclass(eq=False)
 class HostedModel:
-    """One version of a model on a node. A request keeps it from its arrival to its answer."""
+    """One version of a model on a node. A request keeps it from its arrival to its response."""
 
     key: str
     """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with a release."""

@@ -80,7 +80,7 @@ class Permissions:
         self._logged: set[str] = set()
 
     def find_refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
-        """Why this message is refused; empty if it is accepted. `sender`: None for answers, and on a node without keys.
+        """Why this message is refused; empty if it is accepted. `sender`: None for responses, and on a node without keys.
 
         Each reason is logged once.
         """

@@ -273,7 +273,7 @@ class Pipeline:
         else:
             attempt.returned_bytes = event.num_bytes
             attempt.upstream_spans = reply.spans
-            self.estimator.sizes.record_answer(attempt.request, event.num_bytes)
+            self.estimator.sizes.record_response(attempt.request, event.num_bytes)
             if attempt.plan.decision.codec != IDENTITY and self._tier == DEVICE and reply.spans:
                 self.estimator.sizes.record(attempt.request, attempt.plan.decision, attempt.sent_bytes, reply.spans[0].sent_bytes)
             if self._tier == DEVICE and peer.connection.leads_to_cloud and reply.spans:  # an edge that takes no time stands in between

@@ -4,7 +4,7 @@ A `DevicePolicy` decides the requests for one model. Its `Fallback` is a rule th
 A `PolicyStore` makes a DevicePolicy from the files of a release. A bundle is a learned policy as files.
 
 A cost model predicts the time and energy of decisions. Drift means that measurements are far from these predictions.
-An `Allowance` says which lossy choices, those that can change an answer, the device's owner permits.
+An `Allowance` says which lossy choices, those that can change a response, the device's owner permits.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class Fallback(Protocol):
 
 
 class OwnDecision(NamedTuple):
-    """The answer of a device's policy."""
+    """The response of a device's policy."""
 
     decision: Decision | None
     """None if the fallback must decide."""

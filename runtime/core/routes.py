@@ -158,15 +158,15 @@ def score(router: Router, route: Route, index: int, num_routes: int) -> float:
         return route.num_own + recency
     if router.rule == TWO_CHOICES:
         if _is_drawn(router, index, num_routes):
-            return _estimate_answer_s(route, router.usual)
+            return _estimate_response_s(route, router.usual)
         return math.inf
     if router.rule == C3:
         return _score_c3_s(router, route)
     return _score_price_s(router, route, index)
 
 
-def _estimate_answer_s(route: Route, usual: UsualRequest) -> float:
-    """Seconds until the edge's answer to a usual request is back."""
+def _estimate_response_s(route: Route, usual: UsualRequest) -> float:
+    """Seconds until the edge's response to a usual request is back."""
     return estimate_finish_s(route.edge, 0.0, usual.uplink_bytes, usual.edge_s) + route.edge.delay_s
 
 

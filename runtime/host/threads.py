@@ -9,10 +9,10 @@ from typing import TypeVar
 from drlctl.runtime.host.limits import count_usable_cores
 
 Item = TypeVar("Item")
-Answer = TypeVar("Answer")
+Reply = TypeVar("Reply")
 
 
-def map_in_threads(function: Callable[[Item], Answer], items: Iterable[Item]) -> list[Answer]:
+def map_in_threads(function: Callable[[Item], Reply], items: Iterable[Item]) -> list[Reply]:
     """The function's results, in the order of the items.
 
     This is faster than a loop for functions that release Python's lock for most of their time: ONNX Runtime, and Pillow's codecs.

@@ -1,6 +1,6 @@
 """A backend: an inference server that computes the whole model for a node.
 
-The node keeps its own session of the model. That gives the reference answers, and computes while the server is not in use.
+The node keeps its own session of the model. That gives the reference responses, and computes while the server is not in use.
 
     not in use --- a check passes ------------------------> in use
     in use ------- a request or a check fails, or is late --> not in use
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 CHECK_LIMIT_S = 3.0
 """The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
-"""An answer is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host."""
+"""A response is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host."""
 PROBATION_CHECKS = 300
 """Clean checks that end a quarantine. They take 10 minutes or more, and find one wrong replica among 100 with a probability over 99.9 %."""
 REPLY_BYTES, BYTES_PER_VALUE = 1 << 20, 64
@@ -77,7 +77,7 @@ class BackendSession:
         self._probe: _Probe | None = None
         self._latest: Feed | None = dict(zip(local.input_names, example, strict=True))
         """The input of the latest request, at first `example`. None if no request has come since the last check."""
-        self.fallback = f"the server at {self._url} waits for a request whose answer can be compared"
+        self.fallback = f"the server at {self._url} waits for a request whose response can be compared"
         """Why the server is not in use; empty while it is."""
         self._mark = Path(config.quarantine_dir, f"quarantine-{manifest.version}")
         """A file with which a quarantine outlasts the process."""
@@ -148,7 +148,7 @@ class BackendSession:
         try:
             outputs = self._local.run(feed)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error
-            log.debug("%s has no reference answer: %s", self._manifest.model, exc)
+            log.debug("%s has no reference response: %s", self._manifest.model, exc)
             return None
         if _are_finite(outputs) and any(map(np.any, outputs)):
             return _Probe(feed, outputs)
@@ -196,7 +196,7 @@ class BackendSession:
         self.fallback = reason
 
     def _find_limit_s(self, feed: Feed) -> float:
-        """The time after which the server's answer is late. An input that is larger than the probe gets more time in proportion."""
+        """The time after which the server's response is late. An input that is larger than the probe gets more time in proportion."""
         return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * self._measure_scale(feed)
 
     def _measure_scale(self, feed: Feed) -> float:

@@ -28,7 +28,7 @@ JSON_LENGTH = "Inference-Header-Content-Length"
 
 
 class BackendError(SystemFailure):
-    """The server gave no usable answer. `status`: the HTTP status if the input may be the cause, else 0."""
+    """The server gave no usable response. `status`: the HTTP status if the input may be the cause, else 0."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -43,7 +43,7 @@ class _ServerOutput(msgspec.Struct):
     data: list[Any] | None = None
 
 
-class _ServerAnswer(msgspec.Struct):
+class _ServerResponse(msgspec.Struct):
     outputs: list[_ServerOutput]
 
 
@@ -122,10 +122,10 @@ class BackendConnection:
                 raise BackendError(
                     f"it returned {response.status}: {self._quote(response.read(200).decode(errors='replace'))}", response.status
                 )
-            answer = response.read(max_bytes)
+            result = response.read(max_bytes)
             if response.read(1):
                 raise BackendError(f"its response has more than {max_bytes} bytes", response.status)
-        return _decode_answer(memoryview(answer), int(response.getheader(JSON_LENGTH, len(answer))))
+        return _decode_response(memoryview(result), int(response.getheader(JSON_LENGTH, len(result))))
 
 
 def _encode_request(inputs: Mapping[str, np.ndarray], is_binary: bool) -> tuple[bytes, dict[str, str]]:
@@ -144,10 +144,10 @@ def _encode_request(inputs: Mapping[str, np.ndarray], is_binary: bool) -> tuple[
     return body, {"Content-Type": "application/octet-stream", JSON_LENGTH: str(len(text))}
 
 
-def _decode_answer(body: memoryview, json_bytes: int) -> dict[str, np.ndarray]:
+def _decode_response(body: memoryview, json_bytes: int) -> dict[str, np.ndarray]:
     outputs = {}
     binary = body[json_bytes:]
-    for output in msgspec.json.decode(body[:json_bytes], type=_ServerAnswer).outputs:
+    for output in msgspec.json.decode(body[:json_bytes], type=_ServerResponse).outputs:
         dtype = "object" if output.datatype == BYTES else DATATYPES[output.datatype]
         num_bytes = (output.parameters or {}).get("binary_data_size")
         if num_bytes is None:

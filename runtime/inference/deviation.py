@@ -23,13 +23,13 @@ Tensors = Sequence[np.ndarray]
 
 
 class Deviation(NamedTuple):
-    """The largest differences between values of two answers.  They are infinite if shapes or types differ."""
+    """The largest differences between values of two predictions.  They are infinite if shapes or types differ."""
 
     relative: float = 0.0
     """The largest error relative to the expected magnitude plus that of its neighbours.  Infinite if integers differ."""
     absolute: float = 0.0
     error: str = ""
-    """Why there is no answer."""
+    """Why there is no prediction."""
 
 
 def combine_deviations(differences: Sequence[Deviation]) -> Deviation:
@@ -38,7 +38,7 @@ def combine_deviations(differences: Sequence[Deviation]) -> Deviation:
 
 
 def measure_deviation(found: Tensors, expected: Tensors) -> Deviation:
-    """The largest differences between two answers.  NaN and infinity must be at the same places."""
+    """The largest differences between two predictions.  NaN and infinity must be at the same places."""
     if [(one.shape, one.dtype) for one in found] != [(one.shape, one.dtype) for one in expected]:
         return Deviation(math.inf, math.inf)
     return combine_deviations([_compare_tensors(one, other) for one, other in zip(found, expected, strict=True)])

@@ -87,7 +87,7 @@ def _find_best_inner(
     stopped = np.flatnonzero(taken < len(outer))
     staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
-    # gains[k] is the change in right answers if the first k of `order` stop. The arrays below have one value for each threshold.
+    # gains[k] is the change in correct predictions if the first k of `order` stop. The arrays below have one value for each threshold.
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
     counts, thresholds = _list_thresholds(entropies[-2, order])
     num_correct = correct[taken[stopped], stopped].sum() + correct[-1, staying].sum() + gains[counts]

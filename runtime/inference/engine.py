@@ -228,7 +228,7 @@ class Engine:
         if len(parts) == 1:
             return self._get_session(variant, start, stop, exit)
         if len(parts) == self.manifest.num_stages:  # the segment has all stages, for which one session may still be better
-            with suppress(MissingFile):  # the stages give the same answer
+            with suppress(MissingFile):  # the stages give the same prediction
                 if (whole := self._load_whole(variant, exit)) is not None:
                     return whole
         return _Chain([self._get_session(variant, *part) for part in parts])

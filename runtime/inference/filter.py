@@ -3,7 +3,7 @@
     first       no earlier frame, or the time has gone back             process
     stale       the last processed frame is too old                     process
     unchanged   the difference to the last processed frame is below
-                the threshold: its answer applies                       skip
+                the threshold: its prediction applies                       skip
     changed     else                                                    process
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they exceed the threshold.
@@ -63,16 +63,16 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamFilter(Generic[A]):
-    """Filters one stream: call `check` for each frame in order, and `record_answer` with the answers of processed frames.
+    """Filters one stream: call `check` for each frame in order, and `record_response` with the predictions of processed frames.
 
-    After the result "unchanged", `answer` is the answer for the frame. Times are those of any clock.
+    After the result "unchanged", `prediction` is the prediction for the frame. Times are those of any clock.
     """
 
     def __init__(self, config: FilterConfig) -> None:
         self._config = config
         self._reference: FilterResult | None = None
-        self.answer: A | None = None
-        """The answer to the last processed frame; None before the first."""
+        self.prediction: A | None = None
+        """The prediction to the last processed frame; None before the first."""
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/thumbnails.py)."""
@@ -90,8 +90,8 @@ class StreamFilter(Generic[A]):
             reason = "changed"
         return FilterResult(reason=reason, thumbnail=small, at_s=at_s)
 
-    def record_answer(self, result: FilterResult, answer: A) -> None:
-        """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
+    def record_response(self, result: FilterResult, prediction: A) -> None:
+        """Record the model's prediction to a frame. Ignored if a later frame has a prediction already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
             self._reference = result
-            self.answer = answer
+            self.prediction = prediction

@@ -1,7 +1,7 @@
 """Fingerprints of inputs for the cache: an exact digest, and a sketch that similar inputs nearly share.
 
 The sketch has one sign bit per random direction. Two inputs whose pooled and centred values have an angle a differ in a share a / pi of
-the bits on average. The brightness and contrast of a whole input do not change it. If they change a model's answers, no distance bound
+the bits on average. The brightness and contrast of a whole input do not change it. If they change a model's predictions, no distance bound
 helps (digits-cnn answers 4 % of brightened scans differently), so calibrate with data that contain such changes.
 Source: Charikar, "Similarity estimation techniques from rounding algorithms", STOC 2002, section 3.
 """

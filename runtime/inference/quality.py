@@ -1,4 +1,4 @@
-"""The quality of a network's answer: a score in 0..1 against a reference, which depends on the kind of answer.
+"""The quality of a network's prediction: a score in 0..1 against a reference, which depends on the kind of prediction.
 
     kind        score                                           right from
     class       1 if the most likely class is the same          1
@@ -9,7 +9,7 @@
     boxes       F1 score of the detected objects                1
     tensors     1 - largest relative error of a value           0.9
 
-The reference is the label, or the answer of the untouched model.  `Kind.summarise` reduces answers to what is compared, so that
+The reference is the label, or the prediction of the untouched model.  `Kind.summarise` reduces predictions to what is compared, so that
 references are small.  To add another kind, add an entry to `KINDS`.
 """
 
@@ -35,35 +35,35 @@ MAX_OBJECTS = 100
 
 
 class Kind(NamedTuple):
-    """A kind of answer."""
+    """A kind of prediction."""
 
     summarise: Callable[[Sequence[np.ndarray]], np.ndarray]
-    """The compact form of an answer's tensors, which have a batch of one.  In `KINDS` it takes what `make_answer_kind` has read."""
+    """The compact form of a prediction's tensors, which have a batch of one.  In `KINDS` it takes what `make_prediction_kind` has read."""
     score: Callable[[np.ndarray, np.ndarray], float]
     """Score of a summary, compared with that of the reference."""
     change: str
-    """Describes how a changed answer differs, such as "another class"."""
+    """Describes how a changed prediction differs, such as "another class"."""
     right_from: float
-    """Smallest score of a right answer."""
+    """Smallest score of a correct prediction."""
 
-    def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
-        """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
-        return self.measure_agreement(answer, reference) == 1
+    def is_right(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> bool:
+        """Whether a prediction's tensors are right.  `reference`: the summary of the expected prediction."""
+        return self.measure_agreement(prediction, reference) == 1
 
     def credit(self, score: float) -> float:
         """How far a prediction with this score agrees: 1 or 0, but objects count singly, since two detectors rarely agree on all."""
         return score if self.score is match_objects else float(score >= self.right_from)
 
-    def measure_agreement(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
-        """The credit of an answer's tensors; 0 for invalid ones, such as a confidence above 1."""
+    def measure_agreement(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> float:
+        """The credit of a prediction's tensors; 0 for invalid ones, such as a confidence above 1."""
         try:
-            return self.credit(self.grade(answer, reference))
+            return self.credit(self.grade(prediction, reference))
         except InvalidInput:
             return 0.0
 
-    def grade(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
-        """The score of an answer's tensors.  `reference`: the summary of the expected answer."""
-        return self.compare(self.summarise(answer), reference)
+    def grade(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> float:
+        """The score of a prediction's tensors.  `reference`: the summary of the expected prediction."""
+        return self.compare(self.summarise(prediction), reference)
 
     def compare(self, found: np.ndarray, reference: np.ndarray) -> float:
         """The score of a summary, which may have another length than the reference."""
@@ -72,17 +72,17 @@ class Kind(NamedTuple):
         return self.score(found, reference)
 
 
-def make_answer_kind(manifest: Manifest) -> Kind:
-    """The kind of a model's answers.  It summarises all outputs of an exit, and raises InvalidInput if they are of another kind."""
-    kind = KINDS[manifest.answer]
+def make_prediction_kind(manifest: Manifest) -> Kind:
+    """The kind of a model's predictions.  It summarises all outputs of an exit, and raises InvalidInput if they are of another kind."""
+    kind = KINDS[manifest.prediction_type]
     reading = manifest.reading
 
     def summarise(outputs: Sequence[np.ndarray]) -> np.ndarray:
-        if manifest.answer == BOXES:
+        if manifest.prediction_type == BOXES:
             return kind.summarise([find_objects(outputs, reading, manifest.frame[:2])])
-        if manifest.answer == CLASS:
+        if manifest.prediction_type == CLASS:
             return kind.summarise([reading.expand_scores(outputs[reading.outputs[0]])])
-        if manifest.answer == LABELS:
+        if manifest.prediction_type == LABELS:
             return kind.summarise([reading.to_probabilities(outputs[reading.outputs[0]], LABELS)])
         return kind.summarise([outputs[index] for index in reading.outputs])
 
@@ -129,19 +129,19 @@ def score_relative_error(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 _TINY = 1e-6
-"""Smallest length that errors are compared with, for an expected answer of zeros."""
+"""Smallest length that errors are compared with, for an expected prediction of zeros."""
 
 
-def _find_best_class(answer: Sequence[np.ndarray]) -> np.ndarray:
-    return np.array(answer[0].argmax(), dtype=np.int64)
+def _find_best_class(prediction: Sequence[np.ndarray]) -> np.ndarray:
+    return np.array(prediction[0].argmax(), dtype=np.int64)
 
 
-def _make_class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _make_class_map(prediction: Sequence[np.ndarray]) -> np.ndarray:
     """Logits [1, C, H, W] or [1, H, W, C], or classes [1, H, W] -> the class of each position.
 
     A single channel is a mask of logits, or of probabilities.
     """
-    tensor = answer[0]
+    tensor = prediction[0]
     if tensor.ndim < 3:
         raise InvalidInput(f"a map must have at least the dimensions [1, H, W], got {list(tensor.shape)}")
     if tensor.dtype.kind in "iu":
@@ -157,9 +157,9 @@ def _make_class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
     return _narrow_dtype(logits.argmax(axis=0), len(logits))
 
 
-def _make_class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _make_class_sequence(prediction: Sequence[np.ndarray]) -> np.ndarray:
     """Logits [1, T, C], or classes [1, T] -> the class of each position."""
-    tensor = answer[0]
+    tensor = prediction[0]
     if not tensor.ndim:
         raise InvalidInput("a sequence must have at least one dimension, got a single number")
     if tensor.dtype.kind in "iu":
@@ -168,15 +168,15 @@ def _make_class_sequence(answer: Sequence[np.ndarray]) -> np.ndarray:
     return _narrow_dtype(logits.argmax(axis=0), len(logits))
 
 
-def _sample_values(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _sample_values(prediction: Sequence[np.ndarray]) -> np.ndarray:
     """float32 [T, N], at most MAX_VALUES values of each tensor, followed by zeros.  NaN and infinity count as 0."""
-    rows = [_sample_columns(tensor.reshape(1, tensor.size))[0].astype(np.float32) for tensor in answer]
+    rows = [_sample_columns(tensor.reshape(1, tensor.size))[0].astype(np.float32) for tensor in prediction]
     return np.nan_to_num(stack_summaries(rows), posinf=0.0, neginf=0.0)
 
 
-def _mark_likely_labels(answer: Sequence[np.ndarray]) -> np.ndarray:
+def _mark_likely_labels(prediction: Sequence[np.ndarray]) -> np.ndarray:
     """Probabilities [1, C] -> uint8 [C], 1 for each label that counts."""
-    return (answer[0].reshape(-1) >= MIN_LABEL_PROBABILITY).astype(np.uint8)
+    return (prediction[0].reshape(-1) >= MIN_LABEL_PROBABILITY).astype(np.uint8)
 
 
 def _score_labels(found: np.ndarray, expected: np.ndarray) -> float:
@@ -187,8 +187,8 @@ def _score_labels(found: np.ndarray, expected: np.ndarray) -> float:
     return 1.0
 
 
-def _take_first_objects(answer: Sequence[np.ndarray]) -> np.ndarray:
-    return answer[0][:MAX_OBJECTS]
+def _take_first_objects(prediction: Sequence[np.ndarray]) -> np.ndarray:
+    return prediction[0][:MAX_OBJECTS]
 
 
 def _sample_columns(values: np.ndarray) -> np.ndarray:
@@ -213,4 +213,4 @@ KINDS = {
     "embedding": Kind(_sample_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
     TENSORS: Kind(_sample_values, score_relative_error, "a relative error above 0.1 in a value", 0.9),
 }
-"""Kinds of answers by name."""
+"""Kinds of predictions by name."""

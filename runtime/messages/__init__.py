@@ -121,7 +121,7 @@ from drlctl.runtime.messages.secure_aggregation import (
     Revealed,
     Survivors,
 )
-from drlctl.runtime.messages.site import DeviceAnswer, DeviceCall, JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
+from drlctl.runtime.messages.site import DeviceCall, DeviceReply, JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
 from drlctl.runtime.messages.telemetry import (
     JobView,
     LinkView,

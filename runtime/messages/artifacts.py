@@ -33,7 +33,7 @@ class ManifestQuery(Tagged, kw_only=True):
 
 
 class ManifestFound(Tagged, kw_only=True):
-    """Answer to ManifestQuery. One uint8 tensor follows, with the manifest as JSON."""
+    """The reply to ManifestQuery. One uint8 tensor follows, with the manifest as JSON."""
 
     request_id: int
 
@@ -47,7 +47,7 @@ class ChunkQuery(Tagged, kw_only=True):
 
 
 class Chunk(Tagged, kw_only=True):
-    """Answer to ChunkQuery. One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on."""
+    """The reply to ChunkQuery. One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on."""
 
     sha256: Sha256
     offset: FileBytes
@@ -55,7 +55,7 @@ class Chunk(Tagged, kw_only=True):
 
 
 class NotHere(Tagged, kw_only=True):
-    """Answer to ChunkQuery: the file is missing or damaged."""
+    """The reply to ChunkQuery: the file is missing or damaged."""
 
     sha256: Sha256
 

@@ -43,7 +43,7 @@ Reason = Literal[
 
 Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged"]
 """Why a request needed no computation: the result cache had an equal or a similar input, or the frame filter found the frame
-unchanged. `no`: the answer was computed."""
+unchanged. `no`: the response was computed."""
 
 MAX_NAME_CHARS = 128
 REQUEST_BITS = 50

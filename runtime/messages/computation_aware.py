@@ -64,7 +64,7 @@ def check_stragglers(job: FitJob, spec: StragglerSpec) -> None:
     num_clients = job.data.num_clients
     if spec.tolerated >= num_clients:
         raise ValueError(
-            "stragglers.tolerated must be below the number of clients, because a round needs an answer;"
+            "stragglers.tolerated must be below the number of clients, because a round needs a response;"
             f" got {spec.tolerated} of {num_clients}"
         )
     if job.architecture != "federated" or job.sample_fraction < 1 or job.secure_aggregation:

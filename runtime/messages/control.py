@@ -33,7 +33,7 @@ class Ping(Tagged, kw_only=True, omit_defaults=True):
 
 
 class Pong(Tagged, kw_only=True):
-    """Answer to Ping: telemetry of the node and of the nodes and links above it, nearest first."""
+    """The reply to Ping: telemetry of the node and of the nodes and links above it, nearest first."""
 
     sequence: int
     nodes: tuple[NodeTelemetry, ...]
@@ -73,7 +73,7 @@ class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
 
 
 class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
-    """A client's episode goes on after a pause, so its emulated links go back to that time of their traces. It has no answer.
+    """A client's episode goes on after a pause, so its emulated links go back to that time of their traces. It has no reply.
 
     It takes the way of StartEpisode. The client sends it when it has no unfinished requests.
     """
@@ -86,11 +86,11 @@ class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
 
 
 class EpisodeStarted(Tagged, kw_only=True, omit_defaults=True):
-    """Answer to StartEpisode: this node and all upstream nodes have started the episode."""
+    """The reply to StartEpisode: this node and all upstream nodes have started the episode."""
 
     seed: int
     client: int = 0
-    """The client number of the StartEpisode that this answers."""
+    """The client number of the StartEpisode that this replies."""
 
 
 class StatusQuery(Tagged, kw_only=True):
@@ -137,7 +137,7 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StatusReport(Tagged, kw_only=True):
-    """Answer to StatusQuery. `counters` are totals since the node started."""
+    """The reply to StatusQuery. `counters` are totals since the node started."""
 
     request_id: int
     name: str
@@ -184,7 +184,7 @@ class StatusReport(Tagged, kw_only=True):
 
 
 class ControllerReport(Tagged, kw_only=True):
-    """A controller's answer to StatusQuery."""
+    """A controller's reply to StatusQuery."""
 
     request_id: int
     pid: int

@@ -27,13 +27,13 @@ class OfferQuery(Tagged, kw_only=True):
 
     request_id: int
     used_by: Name | None = None
-    """Name of the device that asks, if it sends its requests to this edge or still waits for answers."""
+    """Name of the device that asks, if it sends its requests to this edge or still waits for responses."""
     is_idle: bool = False
     """Whether its next question may take IDLE_PERIOD_S."""
 
 
 class Offer(Tagged, kw_only=True):
-    """Answer to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
+    """The reply to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
 
     request_id: int
     """The id of the OfferQuery; 0 for an offer that the edge sends unasked."""
@@ -56,7 +56,7 @@ class DevicesQuery(Tagged, kw_only=True):
 
 
 class DevicesReport(Tagged, kw_only=True):
-    """Answer to DevicesQuery."""
+    """The reply to DevicesQuery."""
 
     request_id: int
     num_devices: Count

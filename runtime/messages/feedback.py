@@ -35,7 +35,7 @@ PATH = PARTS[:5]
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """An Outcome in short form, without the answer, because it may share a slow link with the requests."""
+    """An Outcome in short form, without the response, because it may share a slow link with the requests."""
 
     request_id: int
     """The id that the request has in its Observation."""
@@ -111,7 +111,7 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeviceReport(Tagged, kw_only=True):
-    """Device to its controller: the requests that have ended since the last report, and the present state. The answer is a Rollout."""
+    """Device to its controller: the requests that have ended since the last report, and the present state. The response is a Rollout."""
 
     name: Name
     emulated: bool

@@ -41,7 +41,7 @@ class Wanted(Tagged, kw_only=True):
 
 
 class Upload(Tagged, kw_only=True):
-    """Answer to Wanted. Two tensors follow, unless the server has all examples: images [N, 1, ...] and labels int64 [N]."""
+    """The reply to Wanted. Two tensors follow, unless the server has all examples: images [N, 1, ...] and labels int64 [N]."""
 
     joules: NotNegative
     """Modelled energy of the uploads since the last such message."""

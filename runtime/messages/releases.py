@@ -68,7 +68,7 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class NodeReport(Tagged, kw_only=True):
-    """An edge, a cloud, or a node that is starting, to its controller: what it runs. The answer is a Rollout."""
+    """An edge, a cloud, or a node that is starting, to its controller: what it runs. The response is a Rollout."""
 
     name: Name
     tier: Tier

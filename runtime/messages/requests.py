@@ -102,17 +102,17 @@ class Submit(Tagged, kw_only=True):
     stream: str = ""
     """Name of the camera or other stream whose next frame this input is; empty: none."""
     fresh: bool = False
-    """Always compute the answer: no node uses or fills a cache or filter for this request."""
+    """Always compute the response: no node uses or fills a cache or filter for this request."""
     max_similarity: Fraction = 1.0
     """Largest structural similarity (SSIM) between the image and what can be rebuilt of it from the data that leave the device."""
     with_output: bool = False
     """Send the exit's output (a generator's image, a classifier's logits) as a tensor behind the Outcome."""
     version: Version = ""
-    """Version of the model for which the client prepares the input and reads the answer; empty: any. A device without it refuses."""
+    """Version of the model for which the client prepares the input and reads the response; empty: any. A device without it refuses."""
     frame_at_s: NotNegative | None = None
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
     label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
-    """Name of the right class, if the client knows it. The device only compares the answer with it, and sends it nowhere."""
+    """Name of the right class, if the client knows it. The device only compares the response with it, and sends it nowhere."""
     wants_objects: WantsObjects = False
     """For one image and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
     grace_s: NotNegative = 0.0
@@ -153,7 +153,7 @@ class Decided(Tagged, kw_only=True):
 
 
 class Refused(Tagged, kw_only=True):
-    """The answer to a message that its receiver does not accept."""
+    """The response to a message that its receiver does not accept."""
 
     request_id: int
     message: str
@@ -166,18 +166,18 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     decision: Decision
     stage: int
     budget_s: NotNegative
-    """Time from the arrival of this message until the answer must leave, so that it meets the request's deadline."""
+    """Time from the arrival of this message until the response must leave, so that it meets the request's deadline."""
     tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
-    """Always compute the answer: no node uses or fills a cache or filter for this request."""
+    """Always compute the response: no node uses or fills a cache or filter for this request."""
     client: int = 0
     """The sender's number of the client whose request it is. Sender, client and request id together identify a request; answers
     repeat the last two."""
     version: Version = ""
     """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
     attempt: int = 0
-    """How often the sender has given up on work with this id. Answers repeat it, so that a late answer matches no later request."""
+    """How often the sender has given up on work with this id. Answers repeat it, so that a late response matches no later request."""
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its tensors. The node that computes the last stage finds them."""
     grace_s: NotNegative = 0.0
@@ -224,9 +224,9 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     compute_s: NotNegative = 0.0
     codec_s: NotNegative = 0.0
     dwell_s: NotNegative = 0.0
-    """From the arrival of the Work until the answer left."""
+    """From the arrival of the Work until the response left."""
     upstream_s: NotNegative = 0.0
-    """Part of the dwell: from handing the work to the upward link until the answer was back."""
+    """Part of the dwell: from handing the work to the upward link until the response was back."""
     sent_bytes: int = 0
     """Bytes sent up for this request."""
     returned_bytes: int = 0
@@ -238,7 +238,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Result(Tagged, kw_only=True, omit_defaults=True):
-    """Answer to Work with the result. The outputs of the exit follow, such as logits."""
+    """The reply to Work with the result. The outputs of the exit follow, such as logits."""
 
     request_id: int
     exit: int
@@ -248,22 +248,22 @@ class Result(Tagged, kw_only=True, omit_defaults=True):
     reused: Reused = "no"
     reused_at: Tier | None = None
     client: int = 0
-    """The client number of the Work that this answers."""
+    """The client number of the Work that this responses."""
     attempt: int = 0
-    """The attempt number of the Work that this answers."""
+    """The attempt number of the Work that this responses."""
     receipt: Receipt | None = None
 
 
 class Failure(Tagged, kw_only=True, omit_defaults=True):
-    """Answer to Work: the request ended without a result."""
+    """The reply to Work: the request ended without a result."""
 
     request_id: int
     status: Status
     message: str
     client: int = 0
-    """The client number of the Work that this answers."""
+    """The client number of the Work that this responses."""
     attempt: int = 0
-    """The attempt number of the Work that this answers."""
+    """The attempt number of the Work that this responses."""
     receipt: Receipt | None = None
 
 
@@ -282,7 +282,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     codec_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Decoding received tensors and encoding sent ones, per tier."""
     serialise_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Handling messages: from the end of the computation until the link has the message, and handling the answer, per tier."""
+    """Handling messages: from the end of the computation until the link has the message, and handling the response, per tier."""
     transfer_s: tuple[float, float] = (0.0, 0.0)
     """On the uplink and on the wan, in both directions, waiting for the link included."""
     postprocess_s: float = 0.0

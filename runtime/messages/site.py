@@ -6,7 +6,7 @@ machine                                  controller
   MembershipQuery, with its own key ──►  on each new connection
                                     ◄──  Membership; also sent when it changes
                                     ◄──  DeviceCall, on the same connection
-  DeviceAnswer                      ──►
+  DeviceReply                      ──►
 
 A node confirms a membership with its number, in the Condition of each report.
 """
@@ -37,7 +37,7 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinQuery(Tagged, kw_only=True):
-    """Asks to admit a machine's own key.  The same question again gets the same answer."""
+    """Asks to admit a machine's own key.  The same question again gets the same reply."""
 
     request_id: int
     name: MachineName
@@ -56,7 +56,7 @@ class MembershipQuery(Tagged, kw_only=True):
     is_exact: bool = False
     """Whether the server's operator has named its host.  If not, the controller lists the query's source address first."""
     number: Count | None = None
-    """The number of the membership that a running node has.  None: a command asks, and wants only one answer."""
+    """The number of the membership that a running node has.  None: a command asks, and wants only one reply."""
     is_leaving: bool = False
     """Whether the sender, an ephemeral member, has stopped and gives up its membership."""
 
@@ -116,11 +116,11 @@ class DeviceCall(Tagged, kw_only=True):
     """Whether the next call has a further part of this order."""
 
 
-class DeviceAnswer(Tagged, kw_only=True):
-    """The answer to a DeviceCall.  Without an error, the result follows as a tensor of bytes."""
+class DeviceReply(Tagged, kw_only=True, tag="DeviceAnswer"):
+    """The reply to a DeviceCall.  Without an error, the result follows as a tensor of bytes."""
 
     request_id: int
     error: str = ""
 
 
-SiteMessage = JoinQuery | MembershipQuery | Membership | DeviceCall | DeviceAnswer
+SiteMessage = JoinQuery | MembershipQuery | Membership | DeviceCall | DeviceReply

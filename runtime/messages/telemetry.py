@@ -1,7 +1,7 @@
 """Reports of nodes and links, and the observation that a policy decides on.
 
 A request can go from the device over the uplink to an edge server, and from there over the wan to the cloud.  Each node describes itself in
-a `NodeTelemetry`, and servers send it down with their answers to heartbeats.  The device combines these reports with its own measurements
+a `NodeTelemetry`, and servers send it down with their responses to heartbeats.  The device combines these reports with its own measurements
 into views: a `NodeView` for each node, a `LinkView` for each link, and a `RouteView` for each edge that it can use.
 For each request, it puts the views into an `Observation`.  Start reading there, at the end.
 """
@@ -209,14 +209,14 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
     mean_jobs: NotNegative = 0.0
     """For a wan: recent mean number of requests that waited for the link or were being sent."""
-    answer_bytes: NotNegative = 0.0
-    """Size of the recent large answers on the way down; 0 if there were none."""
-    answer_s: NotNegative = 0.0
-    """The measured sending time of the recent large answers."""
+    response_bytes: NotNegative = msgspec.field(name="answer_bytes", default=0.0)
+    """Size of the recent large responses on the way down; 0 if there were none."""
+    response_s: NotNegative = msgspec.field(name="answer_s", default=0.0)
+    """The measured sending time of the recent large responses."""
 
-    def expect_answer_s(self, num_bytes: float) -> float:
-        """The sending time of an answer. It is at most twice the measured one, so that a much larger answer is tried and measured."""
-        return self.answer_s * min(num_bytes / max(self.answer_bytes, 1.0), 2.0)
+    def expect_response_s(self, num_bytes: float) -> float:
+        """The sending time of a response. It is at most twice the measured one, so that a much larger response is tried and measured."""
+        return self.response_s * min(num_bytes / max(self.response_bytes, 1.0), 2.0)
 
 
 class RouteView(msgspec.Struct, frozen=True, kw_only=True):
@@ -321,7 +321,7 @@ class Observation(Tagged, kw_only=True):
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
     """Number of other devices that use the edge, and are not idle."""
-    answer_bytes: Count = 0
+    response_bytes: Count = msgspec.field(name="answer_bytes", default=0)
     """Expected size of a server's response."""
     prices: tuple[Price, Price, Price] = NO_PRICES
     """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/core/accounts.py)."""

@@ -37,7 +37,7 @@ Scoring = Literal["no", "first", "only", "compare"]
 """Whether a client measures a round's weights on its held-back data: before its local steps, or in their place.
 `compare` ends a job: the round has the job's first weights, and the client compares them with those that it has measured last."""
 Outcomes = tuple[Count, Count, Count, Count]
-"""Held-back examples that get the right answer from: neither version, only the new one, only the old one, both."""
+"""Held-back examples that get the right reply from: neither version, only the new one, only the old one, both."""
 
 
 # ---------------------------------------------------------------- session and nodes
@@ -56,7 +56,7 @@ class FitStart(Tagged, kw_only=True):
 
 
 class FitReady(Tagged, kw_only=True):
-    """Answer to FitStart: the network is built and the data are loaded."""
+    """The reply to FitStart: the network is built and the data are loaded."""
 
     request_id: int
     num_examples: int
@@ -88,7 +88,7 @@ class FitInvite(Tagged, kw_only=True):
 
 
 class Enrolment(Tagged, kw_only=True):
-    """A device's answer to FitInvite. Without `ready` and `error`, it is still loading."""
+    """A device's reply to FitInvite. Without `ready` and `error`, it is still loading."""
 
     request_id: int = 0
     job: str
@@ -133,7 +133,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def __post_init__(self) -> None:
         if self.num_right > self.num_examples:
-            raise ValueError(f"expected at most {self.num_examples} right answers, got {self.num_right}")
+            raise ValueError(f"expected at most {self.num_examples} right replies, got {self.num_right}")
 
 
 class VersionOutcomes(msgspec.Struct, frozen=True):
@@ -211,7 +211,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FitReport(Tagged, kw_only=True):
-    """Answer to FitQuery. Only the server reports more than the phase."""
+    """The reply to FitQuery. Only the server reports more than the phase."""
 
     request_id: int
     job: str
@@ -372,7 +372,7 @@ class Call(Routed, kw_only=True):
 
 
 class Reply(Routed, kw_only=True):
-    """Answer to Call: a body, or an error."""
+    """The reply to Call: a body, or an error."""
 
     id: CallId
     body: Contribution | MaskKeys | KeyShares | Revealed | SplitStep | Upload | PeerState | None = None

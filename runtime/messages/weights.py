@@ -23,7 +23,7 @@ class WeightsQuery(Tagged, kw_only=True):
 
 
 class Weights(Tagged, kw_only=True):
-    """Answer to WeightsQuery. The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be empty."""
+    """The reply to WeightsQuery. The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be empty."""
 
     request_id: int
     job: str
@@ -41,7 +41,7 @@ class TensorPart(Tagged, kw_only=True):
 
 
 class PartTaken(Tagged, kw_only=True):
-    """Answer to TensorPart."""
+    """The reply to TensorPart."""
 
     job: str
     transfer: int

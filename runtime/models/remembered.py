@@ -60,7 +60,7 @@ def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) ->
     kept = addition.options if addition else _infer_options(spec)
 
     if kept.data and (named.unlabelled or named.example):  # the labels have named the classes
-        labelled = replace(kept.settings, answer=spec.answer, classes=spec.classes or None)
+        labelled = replace(kept.settings, prediction_type=spec.prediction_type, classes=spec.classes or None)
         kept = replace(kept, settings=labelled)
     if named.data or named.unlabelled or named.example:  # they exclude each other
         kept = replace(kept, data="", unlabelled="", example="")
@@ -112,7 +112,7 @@ def _make_absolute(path: str) -> str:
 def _infer_options(spec: ModelSpec) -> ModelOptions:
     """The options of a model from drlctl 0.3.0, which stored only their effects."""
     values: dict[str, Any] = asdict(spec.reading) | {
-        "answer": spec.answer,
+        "prediction_type": spec.prediction_type,
         "classes": spec.classes,
         "output": ",".join(spec.own_outputs[index].name for index in spec.reading.outputs),
         "sampling_rate_hz": spec.sampling_rate_hz,

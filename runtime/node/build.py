@@ -12,7 +12,7 @@ import msgspec
 
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.device.outcomes import ReadAnswer, read_answer
+from drlctl.runtime.core.device.outcomes import ReadPrediction, read_prediction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import HostedModels, NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
@@ -65,7 +65,7 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     A device then also uses its edges without asking for their offers."""
     bytes_of: BytesOf = count_sealed_bytes
     """Tells the size of a message on the wire."""
-    read: ReadAnswer = read_answer
+    read: ReadPrediction = read_prediction
     """Device only: reads the prediction from the output of an exit."""
     ledger: Ledger | None = None
 

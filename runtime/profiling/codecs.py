@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples, sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import make_answer_kind
+from drlctl.runtime.inference.quality import make_prediction_kind
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
 from drlctl.runtime.transport.codecs import is_for_images, is_lossless
@@ -41,7 +41,7 @@ def profile_codecs(
     """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.
 
     `examples`: split -> its examples.
-    `losses`: codec -> share of the right answers that it makes wrong.
+    `losses`: codec -> share of the correct predictions that it makes wrong.
     Lossy codecs that are not in `losses` are tested on every example, at every cut.
     `of_input`: codec -> the bytes that it adds at cut 0, and its seconds there.  All variants share these, and the first fills them in.
     """
@@ -49,7 +49,7 @@ def profile_codecs(
     measured_cuts = range(engine.manifest.num_stages + 1)
     # Codec -> the cuts at which it is measured. Its other cuts keep their plain size, and take no time.
     cuts = {codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)] for codec in codecs}
-    correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
+    correct = {split: _grade_predictions(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
     last = max((cut for found in cuts.values() for cut in found), default=0)
     # timed[example][cut] is the list of that cut's tensors.
@@ -109,16 +109,16 @@ def _make_zeros(specs: Sequence[TensorSpec]) -> Tensors:
     return [np.zeros(spec.shape, dtype=spec.dtype) for spec in specs]
 
 
-def _grade_answers(
+def _grade_predictions(
     engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...], losses: Mapping[str, float]
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
     ends = engine.manifest.exit_ends
-    kind = make_answer_kind(engine.manifest)
+    kind = make_prediction_kind(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
-    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the right answers without a codec.
+    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the correct predictions without a codec.
     right = {codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy}
-    # A codec with an estimated loss is not run: that share of the right answers is marked wrong.
+    # A codec with an estimated loss is not run: that share of the correct predictions is marked wrong.
     for codec, loss in losses.items():
         for cut in cuts[codec]:
             for row in right[codec][cut]:

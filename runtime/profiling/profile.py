@@ -5,7 +5,7 @@ that built the model (reference.py).  These are scaled to the speeds that the no
 A profile can also come from a table, a CSV file of measurements that were made elsewhere (tables/).
 
 `Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the cuts 0..S, and cut 0 is its input.
-A split is a part of the model's examples, such as "validation" or "test".  A head is the layers that compute an exit's answer.
+A split is a part of the model's examples, such as "validation" or "test".  A head is the layers that compute an exit's prediction.
 """
 
 from __future__ import annotations

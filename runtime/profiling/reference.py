@@ -41,7 +41,7 @@ USUAL_LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 """10 Mbit/s.  Predictions do not use it: they take the measured rates and delays from each observation."""
 USUAL_OVERHEADS = Overheads(base_s=2.6e-3, uplink_s=1.5e-3, wan_s=1.7e-3)
 """As measured for the profile of digits-cnn that comes with drlctl."""
-NUM_UNKNOWN_ANSWERS = 100
+NUM_UNKNOWN_PREDICTIONS = 100
 """Number of placeholder examples for a model that has no real ones."""
 
 
@@ -56,7 +56,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
     if images is not None:
         decode_s = (images.decode_s, images.decode_s_per_byte)
         files = FileProfile(
-            num_bytes=dict.fromkeys(SPLITS, (USUAL_FILE_BYTES,) * NUM_UNKNOWN_ANSWERS), decode_s=dict.fromkeys(TIERS, decode_s)
+            num_bytes=dict.fromkeys(SPLITS, (USUAL_FILE_BYTES,) * NUM_UNKNOWN_PREDICTIONS), decode_s=dict.fromkeys(TIERS, decode_s)
         )
     return Profile(
         model=manifest.model,
@@ -65,7 +65,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
         scenario_digest="",
         measured_on=manifest.built_on,
         measured_at="",
-        classes=manifest.classes if manifest.answer == CLASS else (),
+        classes=manifest.classes if manifest.prediction_type == CLASS else (),
         exit_ends=manifest.exit_ends,
         evidence=manifest.evidence,
         variants={name: _build_variant_profile(manifest, name) for name in names},
@@ -87,14 +87,14 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     info = manifest.variants[variant]
     only_last = (*(0.0 for _ in manifest.exit_ends[:-1]), 1.0)
     accuracy = {split: info.accuracy.get(split, only_last) for split in SPLITS}
-    # Placeholder answers: at each exit, the first examples are right, as many as its accuracy says.
-    ranks = np.arange(NUM_UNKNOWN_ANSWERS) + 0.5
+    # Placeholder predictions: at each exit, the first examples are right, as many as its accuracy says.
+    ranks = np.arange(NUM_UNKNOWN_PREDICTIONS) + 0.5
     return VariantProfile(
         stage_s=dict.fromkeys(TIERS, info.stage_reference_s),
         head_s=dict.fromkeys(TIERS, info.head_reference_s),
         cut_bytes=count_plain_bytes(manifest, variant),
         accuracy=accuracy,
-        correct={split: write_bits(ranks < NUM_UNKNOWN_ANSWERS * np.array(shares)[:, None]) for split, shares in accuracy.items()},
+        correct={split: write_bits(ranks < NUM_UNKNOWN_PREDICTIONS * np.array(shares)[:, None]) for split, shares in accuracy.items()},
         leakage=(1.0,) * len(info.cuts),
         reconstruction_ssim=info.reconstruction_ssim,
         size_bytes=info.size_bytes,
@@ -104,7 +104,7 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
 def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
     """The reference profile of a built model, with those of the codecs that apply to it.  On a site, a model without data gets none.
 
-    This takes only seconds, because each lossy codec's loss of right answers is estimated, and not tested on every example.
+    This takes only seconds, because each lossy codec's loss of correct predictions is estimated, and not tested on every example.
     `is_for_experiments`: nodes on this host will get the model's own examples.  Then every example passes every codec at every cut, so
     that the simulators know which answers are right.  That can take minutes.  Without data, lossy codecs count as always wrong.
     Raises UnknownModel if the folder is damaged.
@@ -119,7 +119,7 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
     codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_images or not is_for_images(codec))]
     # Both stay empty for experiments with data: `profile_codecs` then tests every example, and the times stay those of this host.
-    spoiled_shares = {}  # lossy codec -> the estimated share of right answers that it makes wrong
+    spoiled_shares = {}  # lossy codec -> the estimated share of correct predictions that it makes wrong
     to_reference = {}
     if not has_data:
         spoiled_shares = {codec: 1.0 for codec in codecs if not is_lossless(codec)}

@@ -1,4 +1,4 @@
-"""The exchanges of a session with one node that take more than one answer: weights in parts, and invitations.
+"""The exchanges of a session with one node that take more than one reply: weights in parts, and invitations.
 
 These blocking calls run in the command that runs a training job (`FitSession` in session.py). A `Session` is its connection to one node.
 Large weights travel as numbered TensorParts, each confirmed by a PartTaken, and then their message follows (common/parts.py).
@@ -44,16 +44,16 @@ def fetch_weights(session: Session, query: WeightsQuery) -> list[np.ndarray]:
 
 
 def invite_devices(edge: Session, invite: FitInvite, timeout_s: float) -> list[Enrolment]:
-    """Let an edge invite its devices, and return their answers so far. Raises InvalidInput if it is busy, NotAllowed and PeerLost."""
+    """Let an edge invite its devices, and return their replies so far. Raises InvalidInput if it is busy, NotAllowed and PeerLost."""
     edge.send(invite, timeout_s=timeout_s)
-    answers: list[Enrolment] = []
+    replies: list[Enrolment] = []
     while True:
         message = _receive(edge, invite.request_id, timeout_s).message
         if getattr(message, "request_id", None) != invite.request_id:
             continue
-        if not isinstance(message, Enrolment):  # a FitReport ends the edge's answers
-            return answers
-        answers.append(message)
+        if not isinstance(message, Enrolment):  # a FitReport ends the edge's replies
+            return replies
+        replies.append(message)
 
 
 def _send(session: Session, sends: Iterable[Send]) -> None:

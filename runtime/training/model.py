@@ -68,7 +68,7 @@ def build_model_job(job: FitJob) -> ModelJob:
     import_from_here()
     spec = find_spec(job.model_name)
     manifest = load_manifest(ensure_model(job.model_name))
-    _check_trainable(spec, manifest.answer)
+    _check_trainable(spec, manifest.prediction_type)
     if job.facts is None and job.network != NetworkSpec():
         raise InvalidConfig("drlctl fills in fit.network: add your network with `drlctl models add`, and name it as fit.model")
     if spec.name in ZOO and not spec.fit.epochs:
@@ -96,7 +96,7 @@ def build_model_job(job: FitJob) -> ModelJob:
         with_own_head = _build_with_weights(replace(job, data=numbered), served, numbered.classes)
     if not torch.allclose(_compute_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
         raise InvalidModel(
-            f"{job.network.factory} gives other answers than {spec.name} with the same weights. Nodes get only its saved floats,"
+            f"{job.network.factory} gives other replies than {spec.name} with the same weights. Nodes get only its saved floats,"
             " so the factory must always create the same other values"
         )
     weights = flat.to_vector(network)
@@ -131,12 +131,12 @@ def _change_job(job: FitJob, **changes: object) -> FitJob:
         raise InvalidConfig(str(exc)) from exc
 
 
-def _check_trainable(spec: ModelSpec, answer: str) -> None:
+def _check_trainable(spec: ModelSpec, prediction_type: str) -> None:
     if spec.factory is None:
         raise InvalidModel(f"{spec.name} is an ONNX file, which cannot be trained; add its PyTorch network with `drlctl models add`")
-    if answer != CLASS:
+    if prediction_type != CLASS:
         raise InvalidModel(
-            f"a job trains classifiers, and the answer of {spec.name} is {answer!r}; if it is one, add it with --answer class"
+            f"a job trains classifiers, and the reply of {spec.name} is {prediction_type!r}; if it is one, add it with --prediction-type class"
         )
     if spec.reading.is_binary:
         raise InvalidModel(f"a job needs a score for each class, and {spec.name} has one for both; give its last layer two outputs")

@@ -51,7 +51,7 @@ PREPARE_S, PREPARE_NODE_S = 120.0, 10.0
 POLL_S = 0.2
 CHECK_S = 2.0
 """Interval between checks that every node runs and has its role in the job."""
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 SILENT_S = 10.0
 """A client that has not answered for so long counts as absent at the start."""
 
@@ -59,7 +59,7 @@ _ids = itertools.count(1 << 41)
 
 
 class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
-    """A client's answer to the invitation to a job on its own data. Without `ready` and `error`, it is absent or still loading."""
+    """A client's reply to the invitation to a job on its own data. Without `ready` and `error`, it is absent or still loading."""
 
     name: str
     edge: str = ""
@@ -111,20 +111,20 @@ class FitSession:
     # ------------------------------------------------------------ life of a job
 
     def enrol(self) -> list[EnrolledClient]:
-        """Invite the clients of a job on their own data to load it, and return each client's answer.
+        """Invite the clients of a job on their own data to load it, and return each client's reply.
 
         Once a quorum is ready, the others get a few times as long, but at least PREPARE_S.
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
         found = {name: EnrolledClient(name=name) for name in self._clients}
-        awaited = dict.fromkeys(found, time.perf_counter())  # client without a final answer -> when it was last heard
+        awaited = dict.fromkeys(found, time.perf_counter())  # client without a final reply -> when it was last heard
         began_at_s = time.perf_counter()
         until_s = math.inf
         while awaited and time.perf_counter() < until_s:
-            for edge, answer in self._invite():
-                name = answer.client
-                if name in awaited and answer.is_final:
-                    found[name] = EnrolledClient(name=name, edge=edge, ready=answer.ready, error=answer.error)
+            for edge, reply in self._invite():
+                name = reply.client
+                if name in awaited and reply.is_final:
+                    found[name] = EnrolledClient(name=name, edge=edge, ready=reply.ready, error=reply.error)
                     del awaited[name]
                 elif name in awaited:
                     found[name] = EnrolledClient(name=name, edge=edge)
@@ -214,21 +214,21 @@ class FitSession:
     def report(self, since_round: int = 0, patience_s: float = PREPARE_S) -> FitReport:
         """The server's report. Raises PeerLost if the server, or one restarted in its place, does not answer within `patience_s`.
 
-        If the server has ended, raises PeerLost within ANSWER_S.
+        If the server has ended, raises PeerLost within RESPONSE_S.
         """
         until_s = time.perf_counter() + patience_s
         while True:
             self._check(self._server)
             try:
-                answer = self._query(self._server, since_round)
+                reply = self._query(self._server, since_round)
             except PeerLost:
                 if time.perf_counter() > until_s:
                     raise
                 continue
-            if isinstance(answer, FitReport):
-                return answer
+            if isinstance(reply, FitReport):
+                return reply
             # The server does not know the job, as after a restart. So it gets its role again.
-            self._await_ready(self._server, self._send_start(self._server), until_s + ANSWER_S, lambda: self._check(self._server))
+            self._await_ready(self._server, self._send_start(self._server), until_s + RESPONSE_S, lambda: self._check(self._server))
 
     def download_weights(self) -> list[np.ndarray]:
         """The server's latest weights float32 [P], and the frozen ones float32 [F]. Raises InvalidInput for a `local` job, PeerLost."""
@@ -263,15 +263,15 @@ class FitSession:
     def stop(self, *, erase: bool = False) -> None:
         """Stop the job on every node that answers. `erase` also removes the job's state from the nodes' disks.
 
-        Requests go to all nodes before the first answer is awaited.
+        Requests go to all nodes before the first reply is awaited.
         """
         stop = FitStop(request_id=next(_ids), job=self.job.name, erase=erase)
         asked = []
         for name in self._list_present():
             with suppress(PeerLost):
-                self._sessions[name].send(stop, timeout_s=ANSWER_S)
+                self._sessions[name].send(stop, timeout_s=RESPONSE_S)
                 asked.append(name)
-        until_s = time.perf_counter() + ANSWER_S
+        until_s = time.perf_counter() + RESPONSE_S
         for name in asked:
             with suppress(PeerLost):
                 self._sessions[name].answer(stop.request_id, max(POLL_S, until_s - time.perf_counter()))
@@ -296,16 +296,16 @@ class FitSession:
         Raises the errors of `invite_devices`, but PeerLost only if all edges are lost.
         """
         edges = [self._server] if self.job.root == "edge" else self._between
-        answers = []
+        replies = []
         lost = []
         for edge in edges:
             try:
-                answers += [(edge, answer) for answer in invite_devices(self._sessions[edge], self._make_invitation(), ANSWER_S)]
+                replies += [(edge, reply) for reply in invite_devices(self._sessions[edge], self._make_invitation(), RESPONSE_S)]
             except PeerLost as exc:
                 lost.append(f"{edge}: {exc}")
         if len(lost) == len(edges):
             raise PeerLost("\n".join(lost))
-        return answers
+        return replies
 
     def _make_invitation(self) -> FitInvite:
         now_s = time.time()
@@ -344,23 +344,23 @@ class FitSession:
         return request_id
 
     def _await_ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
-        answer = self._await_answer(name, request_id, until_s, check)
-        if isinstance(answer, WeightsQuery):  # the node needs the initial weights before it is ready
-            send_weights(self._sessions[name], answer, self._start)
-            answer = self._await_answer(name, request_id, time.perf_counter() + PREPARE_S, check)
-        if isinstance(answer, Failure):
-            raise InvalidInput(f"{name}: {answer.message}")
-        if not isinstance(answer, FitReady):
-            raise MalformedMessage(f"{name}: expected FitReady, got {type(answer).__name__}")
-        return answer
+        reply = self._await_reply(name, request_id, until_s, check)
+        if isinstance(reply, WeightsQuery):  # the node needs the initial weights before it is ready
+            send_weights(self._sessions[name], reply, self._start)
+            reply = self._await_reply(name, request_id, time.perf_counter() + PREPARE_S, check)
+        if isinstance(reply, Failure):
+            raise InvalidInput(f"{name}: {reply.message}")
+        if not isinstance(reply, FitReady):
+            raise MalformedMessage(f"{name}: expected FitReady, got {type(reply).__name__}")
+        return reply
 
-    def _query(self, name: str, since_round: int, connect_s: float = ANSWER_S) -> Message:
+    def _query(self, name: str, since_round: int, connect_s: float = RESPONSE_S) -> Message:
         request_id = next(_ids)
         self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=connect_s)
-        return self._sessions[name].answer(request_id, ANSWER_S)
+        return self._sessions[name].answer(request_id, RESPONSE_S)
 
-    def _await_answer(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
-        """Wait for an answer, and call `check` regularly, which raises if no answer can come."""
+    def _await_reply(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
+        """Wait for a reply, and call `check` regularly, which raises if no reply can come."""
         while True:
             rest_s = until_s - time.perf_counter()
             try:

@@ -1,6 +1,6 @@
 """The trainer for a node's role in a job. Needs the `train` extra, so the training thread imports this module when a job starts.
 
-A trainer holds a node's networks and data. Its attribute `prepared` is its answer to `Prepare`. It has a method for each task of its role
+A trainer holds a node's networks and data. Its attribute `prepared` is its reply to `Prepare`. It has a method for each task of its role
 (`METHODS` in worker.py), and only one thread may use it.
 """
 

@@ -1,6 +1,6 @@
 """Authentication of ZeroMQ connections: CURVE with the keys of a keyring.
 
-libzmq asks a ZAP handler (https://rfc.zeromq.org/spec/27/) about each new connection. Without an answer, it refuses the connection.
+libzmq asks a ZAP handler (https://rfc.zeromq.org/spec/27/) about each new connection. Without a reply, it refuses the connection.
 The handler knows connections only until they are accepted, so the receiver checks the key of each message again.
 """
 

@@ -94,7 +94,7 @@ class EmulatedLink:
         """Queue a message without a payload, and return when it arrives."""
         episode = self._episodes[NOBODY]
         trace, rates = self._ensure_trace(episode)
-        if self._direction == "down":  # else a large answer would hold up heartbeats, and its sender would seem lost
+        if self._direction == "down":  # else a large reply would hold up heartbeats, and its sender would seem lost
             return tcp_model.send_past_queue(self.line, trace, at_s)
         arrives_at_s = tcp_model.send_control(self.line, trace, rates, at_s)
         episode.free_at_s = self.line.free_at_s

@@ -2,7 +2,7 @@
 
 `send` puts a request into `_inbox`, and returns a future.  The multiplexer's own thread moves the request on:
 
-    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the answer completes the future
+    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the reply completes the future
 
 If the connection breaks, the sent requests go back to `_unsent`, once.
 """
@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 MAX_SENDS = 2
 """A request is sent again if the connection breaks, but only once, because the request may be what ends the device."""
 SILENCE_S = 120.0
-"""If requests have failed for this time without any answer, a new connection replaces this one. A proxy may have dropped it."""
+"""If requests have failed for this time without any reply, a new connection replaces this one. A proxy may have dropped it."""
 CHECK_EVERY_S = 0.25
 """Interval between checks for overdue replies, and for a new address of a lost device.  Frequent wake-ups slow a weak device down."""
 

@@ -1,4 +1,4 @@
-"""A blocking connection to a node or a controller: it sends one request or query, and waits for the answer.
+"""A blocking connection to a node or a controller: it sends one request or query, and waits for the reply.
 
 multiplexer.py is the connection for the simultaneous requests of many threads.
 """
@@ -33,7 +33,7 @@ from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
 
-Answer = TypeVar("Answer")
+Reply = TypeVar("Reply")
 
 CONNECT_S = 5.0
 RETRY_S = 0.02
@@ -123,28 +123,28 @@ class Session:
         return self.ask(StatusQuery(request_id=next(self._ids)), StatusReport, timeout_s)[0]
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
-        """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for an answer of another kind."""
+        """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for a reply of another kind."""
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
     def ask(
         self,
         query: Submit | StatusQuery | ServiceQuery | ManifestQuery | DeviceCall,
-        kind: type[Answer],
+        kind: type[Reply],
         timeout_s: float = CONNECT_S,
         *sent: np.ndarray,
-    ) -> tuple[Answer, list[np.ndarray]]:
-        """Send a query with tensors, and return the answer and its tensors.
+    ) -> tuple[Reply, list[np.ndarray]]:
+        """Send a query with tensors, and return the reply and its tensors.
 
-        Raises like `answer`, and MalformedMessage for an answer of another kind.
+        Raises like `reply`, and MalformedMessage for a reply of another kind.
         """
         self.send(query, *sent, timeout_s=timeout_s)
-        answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
-        if not isinstance(answer, kind):
-            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}; check the address")
-        return answer, tensors
+        reply, tensors = self._answer_with_tensors(query.request_id, timeout_s)
+        if not isinstance(reply, kind):
+            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(reply).__name__}; check the address")
+        return reply, tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
-        """Wait for the answer with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
+        """Wait for the reply with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
         return self._answer_with_tensors(request_id, timeout_s)[0]
 
     def _answer_with_tensors(self, request_id: int, timeout_s: float) -> tuple[Message, list[np.ndarray]]:

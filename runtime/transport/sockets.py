@@ -69,7 +69,7 @@ NETWORK_CHECK_S = 2.0
 UNACKNOWLEDGED_MS = 30_000
 """Time after which a connection ends if the other host's system acknowledges nothing. A watched one gets a shorter time (tcp.py)."""
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
-"""Time between libzmq's heartbeats, and the time without an answer after which the connection is closed. A dealer then reconnects.
+"""Time between libzmq's heartbeats, and the time without a reply after which the connection is closed. A dealer then reconnects.
 
 Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers one on a broken connection whose queue
 is full (its issue 4364). Other dealers notice silence with `Dealer.look`."""
@@ -434,7 +434,7 @@ class Dealer:
     def look(self, silence_s: float, at_s: float) -> bool:
         """Whether the watched connection has moved since the last call, as in `ConnectionProgress.look`. Call it often.
 
-        It fits the connection's time limits to its round trips. If a message has had no answer for `silence_s`, a new connection
+        It fits the connection's time limits to its round trips. If a message has had no reply for `silence_s`, a new connection
         replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
         if self.monitor is None:

@@ -26,7 +26,7 @@ UNACKNOWLEDGED_S = 1.4
 
 After an outage, a new connection is faster than TCP's exponential backoff. It also works if this host has a new address."""
 RADIO_START_S = 3.0
-"""Further time for the first answer after a pause, because a radio must start. That takes 0.3 s with LTE, and longer with 3G.
+"""Further time for the first reply after a pause, because a radio must start. That takes 0.3 s with LTE, and longer with 3G.
 
 Source: Huang et al., MobiSys 2012."""
 PAUSE_S = 4.0
@@ -92,7 +92,7 @@ class ConnectionProgress:
         self._question_end = 0
         """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
         self._waiting_since_s = math.inf
-        """Time since which a question has had neither an answer nor progress; infinite without a question."""
+        """Time since which a question has had neither a reply nor progress; infinite without a question."""
         self._heard_at_s = -math.inf
         self._largest_bytes = 0
         """The largest message so far, in either direction. A heartbeat may have to wait behind such a one."""
@@ -114,11 +114,11 @@ class ConnectionProgress:
     def look(self, now: Traffic, at_s: float) -> bool:
         """Whether data have moved since the last call, which explains why the peer has not answered yet.
 
-        Three things count: the oldest unanswered message is still being sent, an answer arrives in parts, or TCP recovers a lost packet.
+        Three things count: the oldest unanswered message is still being sent, a reply arrives in parts, or TCP recovers a lost packet.
         Later messages do not count, because the kernel acknowledges them even if the peer's process hangs.
         """
         before = self._traffic
-        answer_is_arriving = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
+        reply_is_arriving = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
         question_is_leaving = before.acknowledged_bytes < now.acknowledged_bytes and (
             now.unsent_bytes > 0 or before.acknowledged_bytes < self._question_end
         )
@@ -130,7 +130,7 @@ class ConnectionProgress:
         self._new_bytes = 0
         self._heard_at_s = at_s if self._has_message else self._heard_at_s
         self._has_message = False
-        is_moving = answer_is_arriving or question_is_leaving or is_recovering
+        is_moving = reply_is_arriving or question_is_leaving or is_recovering
         if self._has_question:
             self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
         return is_moving or 0 <= at_s - self._waiting_since_s < self._unseen_transfer_s
@@ -145,7 +145,7 @@ class ConnectionProgress:
         return UNACKNOWLEDGED_S + self._traffic.allowance_s + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
-        """Whether a sent message has had neither an answer nor progress for `limit_s` plus a few round trips."""
+        """Whether a sent message has had neither a reply nor progress for `limit_s` plus a few round trips."""
         return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s + self._unseen_transfer_s
 
 

@@ -149,7 +149,7 @@ def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: flo
 def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
     """Send a message without a payload on the way down, where it skips the queue, and return when it arrives.
 
-    On a real link, the kernel shows the receiver that a large answer is arriving. A model at the sender cannot do that.
+    On a real link, the kernel shows the receiver that a large reply is arriving. A model at the sender cannot do that.
     """
     _shrink_window(line, at_s)
     jitter_s = line.jitter_s * hash_to_fraction(trace.salt, _make_time_key(trace, at_s))

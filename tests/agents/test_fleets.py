@@ -31,7 +31,7 @@ def fleet(name: str, num_devices: int, num_requests: int) -> ProfiledScenario:
 
 
 def price_of_second(model: CostModel) -> float:
-    """A third of the latency's price, and a worse answer for each 0.75 s.  A miss costs 3, and a slow, wrong answer about 3.09."""
+    """A third of the latency's price, and a worse prediction for each 0.75 s.  A miss costs 3, and a slow, wrong prediction about 3.09."""
     latency_per_s = model.objective.latency_per_s
     return latency_per_s / 3 + 0.2 * math.sqrt(3 * (0.75 * latency_per_s + 2.09)) / 0.75
 

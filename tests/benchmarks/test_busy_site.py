@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.network.namespaces import why_impossible
-from benchmarks.serving.busy_site.play import Played, Reply, score_answer
+from benchmarks.serving.busy_site.play import Played, Reply, score_prediction
 from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict
 from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
@@ -69,7 +69,7 @@ def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.Cap
 
 
 def test_a_class_is_judged_by_its_label_and_objects_by_their_boxes() -> None:
-    assert [score_answer({"answer": name}, {"answer": "1", "label": "2"}) for name in "12"] == [0, 1]
+    assert [score_prediction({"prediction": name}, {"prediction": "1", "label": "2"}) for name in "12"] == [0, 1]
     near, far = ({"number": 3, "corners": [left, 0, left + 10, 10]} for left in (0, 50))
     found = [near | {"corners": [2, 0, 12, 10]}, near, far | {"number": 4}]
-    assert score_answer({"objects": found}, {"objects": [near, far]}) == 2 / 5
+    assert score_prediction({"objects": found}, {"objects": [near, far]}) == 2 / 5

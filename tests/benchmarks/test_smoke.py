@@ -56,7 +56,7 @@ RUN_ELSEWHERE = {
 ONLY_STARTED = (
     "backends",
     "cascades",
-    "exact_answers",
+    "exactness",
     "fit_speakers",
     "joining",
     "libraries",

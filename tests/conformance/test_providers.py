@@ -146,7 +146,7 @@ def test_inputs_that_fail_everywhere_replace_nothing(
 
 
 def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndarray) -> None:
-    """Without an order, some provider of this host computes the right answer."""
+    """Without an order, some provider of this host computes the right response."""
     engine = Engine(digits_model, providers=())
     assert engine.run("fp32", 0, 7, 2, [images[0]])[0].argmax() == Engine(digits_model).run("fp32", 0, 7, 2, [images[0]])[0].argmax()
     ((name,),) = engine.list_providers().values()

@@ -130,7 +130,7 @@ def test_outcomes_have_their_decisions(system: System, cost_model: CostModel) ->
 
 
 def test_deadlines_hold(episode: Episode) -> None:
-    """Every request ends by its deadline plus a tolerance, with an answer or a reason."""
+    """Every request ends by its deadline plus a tolerance, with a response or a reason."""
     kind, _, outcomes = episode
     slack_s = LIVE_SLACK_S if kind == "live" else SLACK_S
     for outcome in outcomes:

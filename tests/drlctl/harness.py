@@ -170,11 +170,11 @@ class Harness:
         return every
 
     def _send(self, message: Message) -> list[tuple[Message, Payload]]:
-        answers = self.exchange(message, self.now_s)
-        self._rollouts += [answer for answer, _ in answers if isinstance(answer, Rollout)]
+        responses = self.exchange(message, self.now_s)
+        self._rollouts += [response for response, _ in responses if isinstance(response, Rollout)]
         while self._rollouts and not isinstance(message, ChunkQuery):
             self._perform(self.releases.on_rollout(self._rollouts.pop(0), self.now_s))
-        return [answer for answer in answers if not isinstance(answer[0], Rollout)]
+        return [response for response in responses if not isinstance(response[0], Rollout)]
 
     def _fetch(self, sha256: str, num_bytes: int) -> bytes:
         data = b""
@@ -249,12 +249,12 @@ def device_on(asker: Asker) -> Harness:
     def exchange(message: Message, _: float) -> list[tuple[Message, Payload]]:
         asker.send(to_frames(message))
         if isinstance(message, ChunkQuery):  # another thread answers it
-            answers = [asker.receive_sealed()]
-            while isinstance(answers[-1][0], Rollout):
-                answers.append(asker.receive_sealed())
-            return answers
+            responses = [asker.receive_sealed()]
+            while isinstance(responses[-1][0], Rollout):
+                responses.append(asker.receive_sealed())
+            return responses
         asker.send(to_frames(Ping(sequence=1)))
-        return list(itertools.takewhile(lambda answer: not isinstance(answer[0], Pong), iter(asker.receive_sealed, None)))
+        return list(itertools.takewhile(lambda response: not isinstance(response[0], Pong), iter(asker.receive_sealed, None)))
 
     return Harness(exchange)
 

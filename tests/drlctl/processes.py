@@ -31,7 +31,7 @@ from drlctl.site.members import edit_members
 from tests.runtime.live_helpers import wait_until
 
 START_LIMIT_S = 30.0
-ANSWER_LIMIT_S = 10.0
+RESPONSE_LIMIT_S = 10.0
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "error"}
 
 
@@ -44,7 +44,7 @@ def run_cli(
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, env=environment, check=False, cwd=cwd)
 
 
-def until(condition: Callable[[], bool], limit_s: float = ANSWER_LIMIT_S) -> None:
+def until(condition: Callable[[], bool], limit_s: float = RESPONSE_LIMIT_S) -> None:
     """Wait for a condition, failing after a time limit."""
     wait_until(condition, "the condition", limit_s)
 
@@ -52,7 +52,7 @@ def until(condition: Callable[[], bool], limit_s: float = ANSWER_LIMIT_S) -> Non
 def page(url: str | urllib.request.Request) -> tuple[int, str]:
     """(HTTP status, body) of a page."""
     try:
-        with urllib.request.urlopen(url, timeout=ANSWER_LIMIT_S) as response:
+        with urllib.request.urlopen(url, timeout=RESPONSE_LIMIT_S) as response:
             return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -129,10 +129,10 @@ class Asker:
         """Send a message, and wait for a connection if there is none."""
         until(lambda: self.dealer.send(frames))
 
-    def receive(self, limit_s: float = ANSWER_LIMIT_S) -> Message:
+    def receive(self, limit_s: float = RESPONSE_LIMIT_S) -> Message:
         """The next message.  Fails if none arrives in time."""
         message = self.receive_or_none(limit_s)
-        assert message is not None, "no answer in time"
+        assert message is not None, "no response in time"
         return message
 
     def receive_or_none(self, limit_s: float) -> Message | None:
@@ -144,7 +144,7 @@ class Asker:
 
     def receive_sealed(self) -> tuple[Message, Payload]:
         """The next message with its tensors."""
-        assert self._poller.wait(ANSWER_LIMIT_S), "no answer in time"
+        assert self._poller.wait(RESPONSE_LIMIT_S), "no response in time"
         return unseal(self.dealer.recv())
 
     def ask(self, message: Message) -> Message:
@@ -183,7 +183,7 @@ class Up:
 
     def read_snapshot(self) -> Any:
         """What the dashboard shows."""
-        with urllib.request.urlopen(self.ready["page"] + "/events", timeout=ANSWER_LIMIT_S) as stream:
+        with urllib.request.urlopen(self.ready["page"] + "/events", timeout=RESPONSE_LIMIT_S) as stream:
             return json.loads(next(line for line in stream if line.startswith(b"data:")).removeprefix(b"data:"))
 
 

@@ -61,8 +61,8 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     assert "no layer gains time" in output("models", "show", "net")
     assert added["version"] in output("models", "list", "--wide")
     with up(tmp_path, "calm", "--model", "net"):
-        answer = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30", "--json"))
-    assert (answer["answer"], answer["exact"], answer["produced_by"]) == ("red", True, "full model")
+        response = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30", "--json"))
+    assert (response["prediction"], response["exact"], response["produced_by"]) == ("red", True, "full model")
 
 
 @pytest.mark.live
@@ -99,9 +99,9 @@ def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytes
     with up(tmp_path, "calm", "--model", "colours"), Client() as client:
         for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
             small = client.infer(red, decision=f"small x0 {cuts}", deadline_s=30)
-            assert (small.answer, small.exact) == ("blue", False)
+            assert (small.prediction, small.exact) == ("blue", False)
         chosen = client.infer(red, deadline_s=30)
-    assert (chosen.answer, chosen.exact) == ("red", True)
+    assert (chosen.prediction, chosen.exact) == ("red", True)
     assert chosen.outcome.decided_by == "policy"
 
 

@@ -44,7 +44,7 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
         neighbours_load=value["neighbours_load"],
         radio_idle_s=value["radio_idle_s"],
         waited_s=value["waited_s"],
-        answer_bytes=1,
+        response_bytes=1,
         trends=Trends(
             num_requests=request_id + 1,
             gap_s=value["mean_gap_s"],
@@ -75,6 +75,6 @@ def _link(value: dict[str, float], link: str) -> LinkView:
         outstanding_bytes=value[f"{link}_outstanding_bytes"],
         age_s=value[f"{link}_age_s"],
         overdue_s=value.get(f"{link}_overdue_s", 0.0),
-        answer_bytes=float(value[f"{link}_answer_s"] > 0),
-        answer_s=value[f"{link}_answer_s"],
+        response_bytes=float(value[f"{link}_response_s"] > 0),
+        response_s=value[f"{link}_response_s"],
     )

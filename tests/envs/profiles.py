@@ -193,10 +193,10 @@ def make_observation(**changes: object) -> Observation:
         "uplink": {"rate_bytes_per_s": 400_000.0, "delay_s": 0.010, "outstanding_bytes": 0.0, "age_s": 0.0, "overdue_s": 0.0},
         "wan": {"rate_bytes_per_s": 2_500_000.0, "delay_s": 0.0275, "outstanding_bytes": 0.0, "age_s": 0.0},
     }
-    links["uplink"] |= {"answer_bytes": 25_000.0, "answer_s": 0.01}
-    links["wan"] |= {"answer_bytes": 125_000.0, "answer_s": 0.01}
+    links["uplink"] |= {"response_bytes": 25_000.0, "response_s": 0.01}
+    links["wan"] |= {"response_bytes": 125_000.0, "response_s": 0.01}
     top: dict[str, object] = {
-        "answer_bytes": HEADER_BYTES + 40,
+        "response_bytes": HEADER_BYTES + 40,
         "request_id": 1,
         "model": "digits-cnn",
         "at_s": 0.0,
@@ -245,7 +245,7 @@ def _variant(
 
 
 def _correct(accuracy: tuple[float, ...], seed: list[int]) -> tuple[str, ...]:
-    """Exactly round(accuracy * NUM_EXAMPLES) correct answers per exit, in random order."""
+    """Exactly round(accuracy * NUM_EXAMPLES) correct predictions per exit, in random order."""
     rng = np.random.default_rng(seed)
     lines = []
     for share in accuracy:

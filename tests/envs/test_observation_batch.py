@@ -36,10 +36,10 @@ BUSY = make_observation(
     uplink__overdue_s=0.015,
     neighbours_load=0.8,
     radio_idle_s=2.0,
-    answer_bytes=1,
-    uplink__answer_bytes=1.0,
-    wan__answer_bytes=1.0,
-    wan__answer_s=0.002,
+    response_bytes=1,
+    uplink__response_bytes=1.0,
+    wan__response_bytes=1.0,
+    wan__response_s=0.002,
     trends=Trends(
         num_requests=2, gap_s=0.3, recent_gap_s=0.1, uplink_bytes_per_s=3e5, uplink_spread=0.2, edge_backlog_s=0.07, neighbours_load=0.7
     ),

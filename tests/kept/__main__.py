@@ -31,7 +31,7 @@ from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.site.site_config import apply_settings, parse_site_config, read_limits
 from tests.drlctl.bundles import make_bundle
 from tests.envs.profiles import make_observation
-from tests.kept.contents import PRESENT, KeptAnswers, KeptDecisions, KeptMessage, KeptMessages, KeptSettings, plain
+from tests.kept.contents import PRESENT, KeptDecisions, KeptMessage, KeptMessages, KeptPredictions, KeptSettings, plain
 from tests.runtime.models.onnx_files import paint, write
 from tests.runtime.transport.test_frames import CASES, DECISION
 
@@ -83,7 +83,7 @@ def keep_model(folder: Path, scratch: Path) -> None:
     manifest = engine.manifest
     inputs = [manifest.decode(np.frombuffer(image.getvalue(), np.uint8))]
     outputs = {variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist() for variant in manifest.variants}
-    write_lines(folder / "answers.json", KeptAnswers(manifest.version, image.getvalue(), outputs))
+    write_lines(folder / "answers.json", KeptPredictions(manifest.version, image.getvalue(), outputs))
     save_profile(profile := build_reference_profile(model), folder / "profile.json")
     write_lines(folder / "profile-values.json", plain(profile))
 

@@ -35,7 +35,7 @@ class KeptMessages(msgspec.Struct):
     messages: list[KeptMessage]
 
 
-class KeptAnswers(msgspec.Struct):
+class KeptPredictions(msgspec.Struct):
     version: str
     image: bytes
     outputs: dict[str, list[float]]

@@ -24,7 +24,7 @@ from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.storage.files import read_json
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.site_config import parse_site_config, read_limits
-from tests.kept.contents import KEPT, PRESENT, KeptAnswers, KeptDecisions, KeptMessages, KeptSettings, plain
+from tests.kept.contents import KEPT, PRESENT, KeptDecisions, KeptMessages, KeptPredictions, KeptSettings, plain
 
 EVERY_VERSION = pytest.mark.parametrize("folder", sorted(KEPT.glob("[0-9]*")), ids=lambda folder: folder.name)
 LASTING = sorted(path.parent for path in KEPT.glob("*/settings.json"))
@@ -86,12 +86,12 @@ def test_messages_have_their_values(folder: Path) -> None:
 
 
 @EVERY_VERSION
-def test_the_model_has_its_version_and_gives_its_answers_at_every_cut(folder: Path) -> None:
+def test_the_model_has_its_version_and_gives_its_predictions_at_every_cut(folder: Path) -> None:
     if json_in(folder / "model" / "manifest.json")["format"] < FORMAT and folder not in LASTING:
         with pytest.raises(UnknownModel, match="add the model again"):
             load_manifest(folder / "model")
         return
-    kept = read_json(folder / "answers.json", KeptAnswers, "kept answers")
+    kept = read_json(folder / "answers.json", KeptPredictions, "kept predictions")
     engine = Engine(folder / "model")
     manifest = engine.manifest
     assert manifest.version == kept.version, ADVICE

@@ -93,7 +93,7 @@ class ExactSite(Network):
         """Wait until the device has no requests, and return the outcomes in the order of their ids."""
         while self.device.requests:
             self.clock.step()
-        return [outcome for _, answers in sorted(self.outcomes.items()) for _, outcome in answers]
+        return [outcome for _, responses in sorted(self.outcomes.items()) for _, outcome in responses]
 
     def list_messages(self, kind: type) -> list[Any]:
         return [message for message in self.messages if isinstance(message, kind)]

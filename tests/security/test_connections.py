@@ -115,7 +115,7 @@ def test_a_cloud_believes_only_an_edge_that_names_a_device(tmp_path: Path, roles
     assert (event.member, event.message.member) == ("sender", believed)
 
 
-def test_a_device_gets_no_answer_of_another_by_using_its_request_id() -> None:
+def test_a_device_gets_no_reply_of_another_by_using_its_request_id() -> None:
     edge = make_node("edge")
     (run,) = runs(edge.handle(work(1, 1.0, (0, 3), 0, peer=b"honest")))
     edge.handle(work(1, 1.0, (0, 3), 0, peer=b"thief"))
@@ -142,7 +142,7 @@ def test_an_announcement_has_only_addresses_a_key_and_a_random_name(monkeypatch:
 
 @pytest.mark.slow
 def test_nobody_can_guess_the_id_of_another_peer(keys: Path) -> None:
-    """A peer can choose its id, and would get the answers for an ended connection of that id."""
+    """A peer can choose its id, and would get the replies for an ended connection of that id."""
     ids = []
     for _ in range(2):
         ctypes.CDLL(None).srand(1)  # as in a new process

@@ -1,7 +1,7 @@
 """Figures that papers publish, computed from simulated requests.  To add one, add a row to MEASURES.
 
-They follow the papers, and so differ from `METRICS`.  A request has a `weight` in means, its `latency_s` lasts until the answer however
-late that is, and `right` is the probability of a right answer.
+They follow the papers, and so differ from `METRICS`.  A request has a `weight` in means, its `latency_s` lasts until the prediction however
+late that is, and `right` is the probability of a correct prediction.
 """
 
 from __future__ import annotations

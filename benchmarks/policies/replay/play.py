@@ -33,7 +33,7 @@ from drlctl.runtime.storage.files import write_atomically, write_json
 PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100
 NO_DEADLINE_S = 3600.0
-"""Deadline in the simulator, so that every request gets its answer.  Policies see the paper's deadlines."""
+"""Deadline in the simulator, so that every request gets its prediction.  Policies see the paper's deadlines."""
 ROUNDING = 1e-9
 AT_ONCE = {"rate_per_s": 1e6, "burst_rate_per_s": 1e6, "calm_s": 1e-3, "burst_s": 1e-3}
 """A workload whose requests arrive at once.  Its periods are short, because all arrivals of a period are drawn."""
@@ -207,7 +207,7 @@ class _Stage:
         except (ValueError, InvalidDecision) as exc:
             exits = ", ".join(str(blocks[end]) for end in profile.exit_ends)
             raise InvalidConfig(
-                f"{row.place or self._experiment.name}: the tables do not have the decision with cuts {', '.join(numbers[:2])}, an answer"
+                f"{row.place or self._experiment.name}: the tables do not have the decision with cuts {', '.join(numbers[:2])}, a prediction"
                 f" after block {numbers[2]}, and variant {variant!r}. They have cuts up to {blocks[-1]}, answers after {exits}, and the"
                 f" variants {', '.join(profile.variants)}; not every variant has every cut"
             ) from exc

@@ -1,4 +1,4 @@
-"""A busy site beside HAProxy and a script: the share of requests that get the untouched model's answer in time.
+"""A busy site beside HAProxy and a script: the share of requests that get the untouched model's response in time.
 
     python -m benchmarks.serving.busy_site WORK CLASSIFIER.onnx PHOTOS --detector YOLOV8.onnx --traces UPLINKS.jsonl.gz
 
@@ -148,9 +148,9 @@ def main() -> None:
         for names in GROUPS:
             run_systems(names, machines, given)
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
-    print("Percent of the requests with the untouched model's answer in time")
+    print("Percent of the requests with the untouched model's response in time")
     print_table(runs, SiteRun.count_right, with_bound=True)
-    print("\nMedian latency of the answers in time, in ms")
+    print("\nMedian latency of the responses in time, in ms")
     print_table(runs, SiteRun.find_median_ms)
     print("\nCPU time of the devices for each request, including their inference, in ms")
     print_table(runs, SiteRun.find_device_cpu_ms)

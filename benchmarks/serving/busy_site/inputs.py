@@ -1,4 +1,4 @@
-"""The inputs in the work folder: models, images, the untouched models' answers, and the rivals' certificate."""
+"""The inputs in the work folder: models, images, the untouched models' responses, and the rivals' certificate."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
 OPTIONS = {
     "classifier": PREPROCESSING,
     "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",
-    "encoder": f"--input 1x{LENGTHS[1]} --variants fp32 --answer embedding",
+    "encoder": f"--input 1x{LENGTHS[1]} --variants fp32 --prediction-type embedding",
 }
 FOLDERS = {"classifier": ("small", "large"), "detector": ("scenes",), "encoder": ("sequences",)}
 """Model -> the folders with its requests."""
@@ -78,15 +78,15 @@ def add_model(work: Path, name: str) -> None:
     file = work / f"{name}.onnx"
     run_models_add(work, f"{name}.onnx --name {name} {OPTIONS[name]}")
     model = load_model(file)
-    answers = {f"{folder}/{path.name}": model.answer(path.read_bytes()) for folder in FOLDERS[name] for path in (work / folder).iterdir()}
-    for path, answer in answers.items():
-        if not any(answer.values()):
+    responses = {f"{folder}/{path.name}": model.answer(path.read_bytes()) for folder in FOLDERS[name] for path in (work / folder).iterdir()}
+    for path, response in responses.items():
+        if not any(response.values()):
             (work / path).unlink()
     if name == "classifier":
         labels = json.loads((work / "labels.json").read_text())
-        answers = {path: answer | {"label": labels.get(path)} for path, answer in answers.items()}
+        responses = {path: response | {"label": labels.get(path)} for path, response in responses.items()}
         export_variants(work)
-    (work / f"{name}.json").write_text(json.dumps(answers))
+    (work / f"{name}.json").write_text(json.dumps(responses))
 
 
 def find_model_folder(work: Path, name: str) -> Path:

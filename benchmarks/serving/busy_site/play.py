@@ -1,4 +1,4 @@
-"""Plays a situation: sends each request at its time without waiting for answers, changes the link, and causes the faults."""
+"""Plays a situation: sends each request at its time without waiting for responses, changes the link, and causes the faults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import numpy as np
 import psutil
 
 from benchmarks.serving.busy_site.machines import Machines
-from benchmarks.serving.busy_site.rival import Answer, measure_overlap
+from benchmarks.serving.busy_site.rival import Reply, measure_overlap
 from benchmarks.serving.busy_site.situations import DEADLINE_S, STEP_S, Arrival, Situation
 from benchmarks.serving.busy_site.systems import System, make_url
 from drlctl.runtime.host.steal import StealMeter
@@ -33,12 +33,12 @@ class Reply(msgspec.Struct):
     latency_s: float
     is_in_time: bool
     is_same: bool
-    """Whether it has the untouched model's answer."""
+    """Whether it has the untouched model's response."""
     details: Any
     is_urgent: bool = True
     score: float = 0.0
     full_score: float = 0.0
-    """The scores of the response, and of the untouched model's (`score_answer`)."""
+    """The scores of the response, and of the untouched model's (`score_prediction`)."""
 
 
 class Played(msgspec.Struct):
@@ -52,23 +52,23 @@ class Played(msgspec.Struct):
     """Real CPU time of all processes on the devices, including their inference."""
 
 
-def is_same(answer: Answer, expected: Answer) -> bool:
+def is_same(response: Reply, expected: InferenceResponse) -> bool:
     """Whether the classes are equal, and all boxes are within a pixel.  An encoder's outputs may differ by rounding."""
     if "outputs" in expected:
-        return "outputs" in answer and np.allclose(answer["outputs"][0]["data"], expected["outputs"][0]["data"], rtol=0, atol=1e-5)
-    found, wanted = (sorted([one["number"], *one["corners"]] for one in each.get("objects", ())) for each in (answer, expected))
-    if answer.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
+        return "outputs" in response and np.allclose(response["outputs"][0]["data"], expected["outputs"][0]["data"], rtol=0, atol=1e-5)
+    found, wanted = (sorted([one["number"], *one["corners"]] for one in each.get("objects", ())) for each in (response, expected))
+    if response.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
         return False
     return np.allclose(found, wanted, rtol=0, atol=1)
 
 
-def score_answer(answer: Answer, expected: Answer) -> float:
-    """1 for the true label, or without one for the untouched model's answer.  Objects get their F1 score against that model's."""
+def score_prediction(response: Reply, expected: InferenceResponse) -> float:
+    """1 for the true label, or without one for the untouched model's response.  Objects get their F1 score against that model's."""
     if expected.get("label") is not None:
-        return float(answer.get("answer") == expected["label"])
+        return float(response.get("answer") == expected["label"])
     if not expected.get("objects"):
-        return float(is_same(answer, expected))
-    found = answer.get("objects", ())
+        return float(is_same(response, expected))
+    found = response.get("objects", ())
     unmatched = list(expected["objects"])
     for one in found:
         overlaps = [
@@ -91,15 +91,15 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
     down_mbit = max(20, situation.uplink_mbit or 0) / stretch
     burst_bytes = max(1600, down_mbit * 80)
     network.shell("modem", f"tc qdisc replace dev near root tbf rate {down_mbit:.3f}mbit burst {burst_bytes:.0f} limit {BUFFER_BYTES}")
-    answers = json.loads((machines.work / f"{situation.model}.json").read_text())
+    responses = json.loads((machines.work / f"{situation.model}.json").read_text())
     first = [Arrival(0.6 * index, device, arrivals[0].file) for index in range(4) for device in range(situation.num_devices)]
-    asyncio.run(send_all(system, situation, first, [], answers, stretch))
+    asyncio.run(send_all(system, situation, first, [], responses, stretch))
 
     changes = list(plan_changes(machines, system, situation, rates_mbit))
     meter = StealMeter()
     before = psutil.net_io_counters(pernic=True)["far"]
     cpu_before_s = machines.read_cpu_s(*situation.devices)
-    replies = asyncio.run(send_all(system, situation, arrivals, changes, answers, stretch))
+    replies = asyncio.run(send_all(system, situation, arrivals, changes, responses, stretch))
     cpu_s = machines.read_cpu_s(*situation.devices) - cpu_before_s
     after = psutil.net_io_counters(pernic=True)["far"]
     network.shell("modem", "tc qdisc del dev near root")
@@ -122,7 +122,12 @@ def plan_changes(machines: Machines, system: System, situation: Situation, rates
 
 
 async def send_all(
-    system: System, situation: Situation, arrivals: Sequence[Arrival], changes: Sequence[Change], answers: dict[str, Answer], stretch: float
+    system: System,
+    situation: Situation,
+    arrivals: Sequence[Arrival],
+    changes: Sequence[Change],
+    responses: dict[str, Reply],
+    stretch: float,
 ) -> list[Reply]:
     clock = asyncio.get_running_loop().time
     zero_s = clock() + 0.05
@@ -142,15 +147,15 @@ async def send_all(
         body = arrival.file.read_bytes()
         try:
             async with session.post(url, params=options, data=body, headers=headers, timeout=timeout) as response:
-                answer = await response.json()
+                result = await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
-            answer = {"error": type(error).__name__}
+            result = {"error": type(error).__name__}
         latency_s = (clock() - zero_s) / stretch - arrival.at_s
-        is_in_time = "parameters" in answer and latency_s <= arrival.deadline_s
-        expected = answers[f"{situation.inputs}/{arrival.file.name}"]
-        details = answer.get("parameters") or answer.get("error")
-        scores = score_answer(answer, expected), score_answer(expected, expected)
-        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), details, is_urgent, *scores)
+        is_in_time = "parameters" in result and latency_s <= arrival.deadline_s
+        expected = responses[f"{situation.inputs}/{arrival.file.name}"]
+        details = result.get("parameters") or result.get("error")
+        scores = score_prediction(result, expected), score_prediction(expected, expected)
+        return Reply(arrival.at_s, latency_s, is_in_time, is_same(result, expected), details, is_urgent, *scores)
 
     connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
     async with aiohttp.ClientSession(connector=connector) as session:

@@ -32,7 +32,7 @@ class SiteRun(msgspec.Struct):
     """Percent in time by `drlctl evaluate --site`, from this call's runs of the row.  The last run has it, if the records suffice."""
 
     def count_right(self) -> float:
-        """Percent of the requests that got the untouched model's answer in time."""
+        """Percent of the requests that got the untouched model's response in time."""
         return 100 * fmean(reply.is_in_time and reply.is_same for reply in self.played.replies)
 
     def count_on_time(self) -> float:

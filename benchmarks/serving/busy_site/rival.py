@@ -1,7 +1,7 @@
 """A plain inference server: ONNX Runtime behind HTTP, with one worker and a bounded queue.
 
 With --server it runs on a device.  It then asks the least busy server, and computes itself if that is full, fails, or is silent for half
-of the deadline.  This file uses nothing of drlctl, so it also gives the untouched model's answers.
+of the deadline.  This file uses nothing of drlctl, so it also gives the untouched model's responses.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import onnxruntime
 from aiohttp import ClientError, ClientSession, web
 from PIL import Image
 
-Answer = dict[str, Any]
+Reply = dict[str, Any]
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)
 STD = np.array([0.229, 0.224, 0.225], np.float32)
 MIN_CONFIDENCE, MAX_OVERLAP = 0.25, 0.7
@@ -53,21 +53,21 @@ class PlainModel:
         self._resize(Image.open(io.BytesIO(file))).save(smaller, "JPEG", quality=90)
         return smaller.getvalue()
 
-    def answer(self, file: bytes) -> Answer:
+    def answer(self, file: bytes) -> Reply:
         """The class or the objects, with the names that drlctl's JSON has."""
         image = Image.open(io.BytesIO(file))
         output = self._session.run(None, self.prepare(image))[0][0]
         if not self._is_detector:
-            return {"answer": str(output.argmax()), "objects": []}
+            return {"prediction": str(output.argmax()), "objects": []}
         sides = np.tile(image.size, 2)
         objects = [{"number": number, "corners": ((box / self._side).clip(0, 1) * sides).tolist()} for number, box in find_boxes(output)]
-        return {"answer": None, "objects": objects}
+        return {"prediction": None, "objects": objects}
 
 
 class PlainEncoder(PlainModel):
     """The model of sequences.py, with requests and responses of the Open Inference Protocol."""
 
-    def answer(self, file: bytes) -> Answer:
+    def answer(self, file: bytes) -> Reply:
         tokens = np.array([json.loads(file)["inputs"][0]["data"]], np.int64)
         return {"outputs": [{"data": self._session.run(None, {"tokens": tokens})[0][0].tolist()}]}
 
@@ -110,39 +110,39 @@ class Rival:
     async def infer(self, request: web.Request) -> web.Response:
         file = await request.read()
         if self._sent_at_s:
-            answer = await self._offload(file, float(request.query["deadline_s"]))
+            response = await self._offload(file, float(request.query["deadline_s"]))
         else:
             is_cheap = request.headers.get("Backend", "").endswith("-cheap")
-            answer = await self._compute(file, self._options.queue, is_cheap=is_cheap)
-        return web.json_response(answer or {}, status=200 if answer else 503)
+            response = await self._compute(file, self._options.queue, is_cheap=is_cheap)
+        return web.json_response(response or {}, status=200 if response else 503)
 
     async def report_ready(self, _: web.Request) -> web.Response:
         return web.Response()
 
-    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> Answer | None:
+    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> Reply | None:
         if self._num_own >= queue:
             return None
         self._num_own += 1
         try:
-            answer = await asyncio.wrap_future(self._worker.submit((self._cheap if is_cheap else self._model).answer, file))
+            response = await asyncio.wrap_future(self._worker.submit((self._cheap if is_cheap else self._model).answer, file))
         finally:
             self._num_own -= 1
-        return answer | {"parameters": {"computed_on": self._options.name, "exact": not is_cheap}}
+        return response | {"parameters": {"computed_on": self._options.name, "exact": not is_cheap}}
 
-    async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> Answer | None:
+    async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> Reply | None:
         if self._options.shrink:
             file = self._model.shrink(file)
         try:
             async with asyncio.timeout(deadline_s), self._session.post(server, data=file, ssl=self._tls, raise_for_status=True) as reply:
-                answer: Answer = await reply.json()
-                answer["parameters"]["exact"] = not self._options.shrink
-                return answer
+                response: Reply = await reply.json()
+                response["parameters"]["exact"] = not self._options.shrink
+                return response
         except (ClientError, TimeoutError):
             return None
         finally:
             self._sent_at_s[server].remove(began_s)
 
-    async def _offload(self, file: bytes, deadline_s: float) -> Answer | None:
+    async def _offload(self, file: bytes, deadline_s: float) -> Reply | None:
         began_s = time.monotonic()
         queue = self._options.queue
         server, sent_at_s = min(self._sent_at_s.items(), key=lambda item: len(item[1]))
@@ -157,8 +157,8 @@ class Rival:
         if time.monotonic() - began_s > deadline_s / 10:  # too late to wait behind another request
             queue = 1
         for attempt in asyncio.as_completed([remote, asyncio.create_task(self._compute(file, queue))]):
-            if answer := await attempt:
-                return answer
+            if response := await attempt:
+                return response
         return None
 
 

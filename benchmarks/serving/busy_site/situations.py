@@ -153,7 +153,7 @@ def find_drives(traces: Path, duration_s: float) -> list[list[float]]:
 
 
 def compute_bound(situation: Situation, arrivals: Sequence[Arrival], rates_mbit: Sequence[float], server_s: float) -> float:
-    """A share of exact answers in time that no system exceeds, if it sends whole images.  `server_s`: the time on the first server.
+    """A share of exact responses in time that no system exceeds, if it sends whole images.  `server_s`: the time on the first server.
 
     Requests may be divided at will among the machines, and nothing else takes time.  Either the servers or the link limit offloading.
     All requests must have the same deadline, and take the same time.

@@ -71,7 +71,7 @@ def make_url(port: int, model: str, origin: str = "http://127.0.0.1") -> str:
     return f"{origin}:{port}/v2/models/{model}/infer"
 
 
-def wait_for_answer(machines: Machines, url: str, expected: bytes = b"") -> None:
+def wait_for_response(machines: Machines, url: str, expected: bytes = b"") -> None:
     """Send a request until the response has this text."""
     file = max((machines.work / ("sequences" if "/encoder/" in url else "small")).iterdir())
 
@@ -114,7 +114,7 @@ class RivalSystem:
         for device in situation.devices:
             if self._name.startswith("haproxy"):
                 self._start(device, situation, RIVAL_PORTS[device] + 2)
-                wait_for_answer(machines, make_url(RIVAL_PORTS[device] + 2, situation.model))
+                wait_for_response(machines, make_url(RIVAL_PORTS[device] + 2, situation.model))
                 machines.start(device, "haproxy", "-db", "-f", self._configure_haproxy(device, situation))
             else:
                 options = [
@@ -122,9 +122,9 @@ class RivalSystem:
                 ]
                 self._start(device, situation, RIVAL_PORTS[device], *options, *["--shrink"] * (self._name == "script-shrink"))
         for server in situation.servers:
-            wait_for_answer(machines, make_url(RIVAL_PORTS[server], situation.model, f"http://{self._host}"))
+            wait_for_response(machines, make_url(RIVAL_PORTS[server], situation.model, f"http://{self._host}"))
         for device in situation.devices:
-            wait_for_answer(machines, make_url(RIVAL_PORTS[device], situation.model), b'"first"')
+            wait_for_response(machines, make_url(RIVAL_PORTS[device], situation.model), b'"first"')
         machines.enforce_quotas(situation.speeds)
 
     def start_server(self, name: str, situation: Situation) -> None:
@@ -207,7 +207,7 @@ class DrlctlSystem:
         self._joined = wanted
         for name in situation.devices:
             should_offload = machines.has_quotas and situation.speeds[name] < situation.speeds["first"] and self._max_similarity == 1
-            wait_for_answer(machines, make_url(PORTS[name], self._model), b'"edge"' if should_offload else b"")
+            wait_for_response(machines, make_url(PORTS[name], self._model), b'"edge"' if should_offload else b"")
         for name in situation.servers[1:]:
             machines.wait_until(partial(self._is_serving, name), name)
 
@@ -253,7 +253,7 @@ class DrlctlSystem:
         return sum(map(len, read_by_device(get_measured_dir(self._folder), self._model, 10_000)))
 
     def _has_reported(self, device: str, since_s: float) -> bool:
-        wait_for_answer(self._machines, make_url(PORTS[device], self._model))
+        wait_for_response(self._machines, make_url(PORTS[device], self._model))
         return any(
             last.device == device and last.at_s > since_s for (last,) in read_by_device(get_measured_dir(self._folder), self._model, 1)
         )

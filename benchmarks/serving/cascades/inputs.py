@@ -107,11 +107,11 @@ def _write_shop_model(work: Path, network: Path, train: Sequence[Path], others: 
     onnx.save(model, work / f"{MODEL}.onnx")
 
     predictions = (features @ weight + bias).argmax(axis=1)
-    answers = {
-        _name(file): {"answer": str(prediction), "objects": [], "label": str(label)}
+    responses = {
+        _name(file): {"prediction": str(prediction), "objects": [], "label": str(label)}
         for file, prediction, label in zip(files, predictions, labels, strict=True)
     }
-    (work / f"{MODEL}.json").write_text(json.dumps(answers))
+    (work / f"{MODEL}.json").write_text(json.dumps(responses))
 
 
 def _compute_features(model: onnx.ModelProto, network: Path, files: Sequence[Path]) -> np.ndarray:

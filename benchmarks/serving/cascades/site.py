@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.serving.busy_site.machines import Machines
 from benchmarks.serving.busy_site.situations import Situation
-from benchmarks.serving.busy_site.systems import PORTS, make_url, wait_for_answer
+from benchmarks.serving.busy_site.systems import PORTS, make_url, wait_for_response
 from benchmarks.serving.cascades.inputs import describe_model
 
 EDGE, DEVICE = "first", "camera0"
@@ -49,7 +49,7 @@ class Site:
         token = self.run("token", "new", "device").split("drlctl join ")[1].split()[0]
         addresses = ("--listen", f"tcp://0.0.0.0:{PORTS[DEVICE] + 1}", "--http", f"127.0.0.1:{PORTS[DEVICE]}")
         machines.start(DEVICE, *self._command, "join", token, "--name", DEVICE, "--folder", "node", *addresses)
-        wait_for_answer(machines, make_url(PORTS[DEVICE], situation.model), b"")
+        wait_for_response(machines, make_url(PORTS[DEVICE], situation.model), b"")
         machines.wait_until(lambda: DEVICE in self.run("status"), "the device")
 
     def start_server(self, name: str, situation: Situation) -> None:

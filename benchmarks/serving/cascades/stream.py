@@ -37,11 +37,11 @@ class StreamResult(msgspec.Struct):
 
 def send_stream(machines: Machines, site: Site, full_s: float, files: Sequence[Path]) -> StreamResult:
     """Send each file once. `full_s`: the CPU time of the untouched model for a file."""
-    answers = json.loads((machines.work / f"{MODEL}.json").read_text())
+    responses = json.loads((machines.work / f"{MODEL}.json").read_text())
     arrivals = [Arrival(index * full_s / LOAD, 0, file, DEADLINE_S) for index, file in enumerate(files)]
 
     cpu_before_s = machines.read_cpu_s(EDGE, DEVICE)
-    replies = asyncio.run(send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], answers, 1.0))
+    replies = asyncio.run(send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], responses, 1.0))
     cpu_s = machines.read_cpu_s(EDGE, DEVICE) - cpu_before_s
 
     answered = [reply for reply in replies if reply.is_in_time]

@@ -280,7 +280,7 @@ class SiteNodes:
         num_bytes = send.num_bytes or count_sealed_bytes(send.message, send.payload)
         if send.target == "controller":
             outbox = self.hosts[sender].machine.node.get_feature(DeviceReports).outbox
-            self.physics.send(sender, "edge", num_bytes, outbox.on_answer)
+            self.physics.send(sender, "edge", num_bytes, outbox.on_response)
             return
 
         event = events.Received(

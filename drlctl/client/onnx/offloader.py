@@ -19,11 +19,11 @@ import numpy as np
 import onnxruntime
 from msgspec.structs import replace
 
-from drlctl.client.answers import Answer
 from drlctl.client.onnx.advice import advise_release
 from drlctl.client.onnx.backoff import Backoff
 from drlctl.client.onnx.options import Randomness, find_changing_entry, find_randomness, find_watched_call
 from drlctl.client.onnx.values import StaysLocal, convert_feed, convert_output, is_same_output, name_warm_up
+from drlctl.client.responses import InferenceResponse
 from drlctl.client.submitter import ServedModel, Submitter, prepare_request
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import DrlctlError, UnknownModel
@@ -165,25 +165,25 @@ class Offloader:
         if self._total_local_s < WARM_UP_S:
             self._measure(local, size)
         names = [name for name, _ in wanted]
-        answer = None
+        response = None
         if self._total_local_s >= WARM_UP_S and not self._is_paused():
-            answer = self._request(model, names, feed, size * self._local_s_per_value)
-        if answer is None:
+            response = self._request(model, names, feed, size * self._local_s_per_value)
+        if response is None:
             return self._measure(local, size), APPLICATION
 
         types = {own.name: own for own in model.manifest.own_outputs}
-        outputs = [convert_output(answer.tensors[name], types[name]) for name in names]
-        keys: set[tuple[str, ...]] = {(answer.version, answer.computed_on, name) for name in names}
+        outputs = [convert_output(response.tensors[name], types[name]) for name in names]
+        keys: set[tuple[str, ...]] = {(response.version, response.computed_on, name) for name in names}
         if not keys <= self._verified and (warm_up := name_warm_up(feed)):
             keys = {(*key, warm_up) for key in keys}  # zeros can hide other weights, so they verify no real input
         if keys <= self._verified:
-            return outputs, answer.computed_on
+            return outputs, response.computed_on
 
         expected = self._measure(local, size)
         if self._randomness == "unseeded" or all(map(is_same_output, outputs, expected)):
             self._verified |= keys
         else:
-            self._mismatched_versions.add(answer.version)
+            self._mismatched_versions.add(response.version)
         return expected, APPLICATION
 
     def _is_paused(self) -> bool:
@@ -214,31 +214,31 @@ class Offloader:
             if name not in served or not (kind.startswith("tensor") or served[name].map_keys):
                 raise StaysLocal(f"the site's model lacks the output {name}; add it again with --no-exits, and release it")
 
-    def _request(self, model: ServedModel, names: list[str], feed: dict[str, np.ndarray], local_s: float) -> Answer | None:
+    def _request(self, model: ServedModel, names: list[str], feed: dict[str, np.ndarray], local_s: float) -> InferenceResponse | None:
         """The site's response; None after a failure. `local_s`: the call's expected time in this process."""
         began_at_s = time.perf_counter()
         patience_s = PATIENCE * local_s
         try:
-            answer = _send(model, names, feed, patience_s)
+            response = _send(model, names, feed, patience_s)
         except (DrlctlError, TimeoutError, UnicodeError) as exc:
             ended_at_s = time.perf_counter()
             self._backoff.add(began_at_s - ended_at_s, patience_s, ended_at_s)
             self.explain(f"its request has failed with {type(exc).__name__}", exc.__str__)
             return None
 
-        outcome = answer.outcome
+        outcome = response.outcome
         self._is_current = not outcome.next_version and outcome.next_deadline_s in (0, model.deadline_s)
-        if answer.computed_on == "device":  # the same processor cannot have saved time
+        if response.computed_on == "device":  # the same processor cannot have saved time
             local_s = min(local_s, outcome.breakdown.compute_s[0])
         elif model.emulated:  # the application is not slowed down like the emulated device
-            return answer
+            return response
 
         ended_at_s = time.perf_counter()
         is_paused = self._backoff.add(local_s - (ended_at_s - began_at_s), patience_s, ended_at_s)
         self._num_pauses = self._num_pauses + 1 if is_paused else 0
         if self._num_pauses == NUM_PAUSES_SAID:
             self.explain("the site is no faster at the moment; it is tried again within seconds")
-        return answer
+        return response
 
     # ------------------------------------------------------------ the site's copy of the model
 
@@ -265,7 +265,7 @@ class Offloader:
             self._model = None
 
 
-def _send(model: ServedModel, names: list[str], feed: dict[str, np.ndarray], patience_s: float) -> Answer:
+def _send(model: ServedModel, names: list[str], feed: dict[str, np.ndarray], patience_s: float) -> InferenceResponse:
     # If every decision misses the SLO, the policy cannot tell a slow one from a much slower one.
     patient = replace(model, deadline_s=max(model.deadline_s, patience_s))
     request = prepare_request(feed, {"exact": True, "outputs": names}, patient, time.perf_counter())

@@ -15,8 +15,8 @@ from pathlib import Path, PurePosixPath
 import msgspec
 import numpy as np
 
-from drlctl.client.answers import Answer
 from drlctl.client.client import Client
+from drlctl.client.responses import InferenceResponse
 from drlctl.frontends.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
 from drlctl.frontends.frigate.protocol import READY, Header, describe_losses, encode_status, to_image, to_rows
 from drlctl.frontends.frigate.received import ReceivedModels
@@ -104,10 +104,12 @@ class Detector:
                     raise
                 return [to_rows(*self._received.detect(tensor, header.model_type))]
             image = to_image(tensor, manifest)
-        found, answer = self._find_objects(image, manifest, header.model_type, deadline_at_s)
-        return [*describe_losses(answer.outcome.losses), to_rows(found, *image.shape[:2])]
+        found, response = self._find_objects(image, manifest, header.model_type, deadline_at_s)
+        return [*describe_losses(response.outcome.losses), to_rows(found, *image.shape[:2])]
 
-    def _find_objects(self, image: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> tuple[np.ndarray, Answer]:
+    def _find_objects(
+        self, image: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float
+    ) -> tuple[np.ndarray, InferenceResponse]:
         """The objects that Frigate would find.  If the model is not of `model_type`, the objects that drlctl's own decoding finds."""
         height, width, _ = image.shape
         ask = partial(
@@ -123,17 +125,17 @@ class Detector:
         layout = manifest.reading.boxes
         is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
         if is_of_type and model_type == "rfdetr":  # Frigate computes other scores than its maker
-            answer = ask(tensors=True)
-            outputs = list(answer.tensors.values())
+            response = ask(tensors=True)
+            outputs = list(response.tensors.values())
             logits, boxes = (outputs[index] for index in manifest.reading.outputs)
             found = decode_outputs([boxes, logits], model_type, manifest.frame[:2])
             found[:, :4] = manifest.frame.to_image(found[:, :4], width, height, clip=False)
-            return found, answer
-        answer = ask(duplicates=is_of_type)
-        found = np.array([(*one.corners, one.number, one.probability) for one in answer.objects]).reshape(-1, 6)
+            return found, response
+        response = ask(duplicates=is_of_type)
+        found = np.array([(*one.corners, one.number, one.probability) for one in response.objects]).reshape(-1, 6)
         if is_of_type:
             found = select_objects(found, layout, (height, width))
-        return found, answer
+        return found, response
 
     def _choose_model(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"
@@ -148,5 +150,5 @@ class Detector:
             self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
             raise
         if not manifest.is_detector:
-            raise InvalidInput(f"{manifest.model} is not a detector; add it with --answer boxes")
+            raise InvalidInput(f"{manifest.model} is not a detector; add it with --prediction-type boxes")
         return manifest

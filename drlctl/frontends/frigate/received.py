@@ -41,7 +41,7 @@ class ReceivedModels:
             raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
         write_atomically(self._path, content)
         self._loaded = (file_name, session)
-        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes"]
+        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--prediction-type", "boxes"]
         details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled IMAGES"}
         log_state("Frigate's model is loaded; it runs here, without offloading, if the device lacks it", details, "warning")
 

@@ -26,9 +26,9 @@ import msgspec
 import numpy as np
 from PIL import PngImagePlugin
 
-from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
+from drlctl.client.responses import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.frontends.http.device import LocalDevice
 from drlctl.frontends.inference_protocol import (
@@ -328,18 +328,18 @@ def _build_response(prepared: PreparedRequest, outcome: Outcome, payload: Payloa
     """The findings for a file, or the tensors that the JSON has `asked` for.  Raises RequestFailed."""
     manifest = prepared.model.manifest
     try:
-        answer = prepared.read((outcome, unpack(payload).tensors))
+        response = prepared.read((outcome, unpack(payload).tensors))
     except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
-        answer = exc.answer
-        if asked is None or not answer.tensors:
+        response = exc.response
+        if asked is None or not response.tensors:
             raise
-    named = {"model_name": answer.model, "model_version": answer.version}
+    named = {"model_name": response.model, "model_version": response.version}
     if asked is None:
-        return _respond_json({**named, **report_findings(answer, manifest), "parameters": report_computation(answer)})
-    outputs = encode_outputs(answer.tensors, asked, manifest)
-    warning = {"warning": answer.outcome.message} if answer.outcome.status not in ANSWERED else {}
+        return _respond_json({**named, **report_findings(response, manifest), "parameters": report_computation(response)})
+    outputs = encode_outputs(response.tensors, asked, manifest)
+    warning = {"warning": response.outcome.message} if response.outcome.status not in ANSWERED else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**named, **same_id, "outputs": outputs.described, "parameters": report_computation(answer) | warning}
+    described = {**named, **same_id, "outputs": outputs.described, "parameters": report_computation(response) | warning}
     if not outputs.binary:
         return _respond_json(described)
     text = msgspec.json.encode(described)

@@ -1,4 +1,4 @@
-"""The web page of a device, on which a user drops an image to see the model's answer.  try.js implements that.
+"""The web page of a device, on which a user drops an image to see the model's response.  try.js implements that.
 
 If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's live page with try.js added.
 It then forwards the paths in OF_CONTROLLER to the controller, so that one address serves both.
@@ -19,7 +19,7 @@ from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_route
 LIVE_PAGE = "drlctl.controller.page"
 """The package with the files of the live page."""
 OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
-ANSWER_S = 5.0
+RESPONSE_S = 5.0
 """Longest silence of the controller.  It sends an event each second."""
 
 
@@ -37,7 +37,7 @@ def make_page_routes(controller: str, script: str) -> Routes:
     }
 
 
-async def forward(url: str, request: HttpRequest, timeout_s: float = ANSWER_S) -> HttpResponse:
+async def forward(url: str, request: HttpRequest, timeout_s: float = RESPONSE_S) -> HttpResponse:
     """The response of `url` to the request's query.  In HTTP/1.0, its body is all that follows the headers."""
     place = urlsplit(url)
     target = f"{place.path}?{request.query}".encode("latin-1")
@@ -58,7 +58,7 @@ async def forward(url: str, request: HttpRequest, timeout_s: float = ANSWER_S) -
 
 async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncGenerator[bytes]:
     try:
-        while part := await asyncio.wait_for(reader.read(1 << 16), ANSWER_S):
+        while part := await asyncio.wait_for(reader.read(1 << 16), RESPONSE_S):
             yield part
     except OSError:  # the controller has ended or hangs; browsers ask for the events again
         return

@@ -1,4 +1,4 @@
-// A section on which one drops an image, and sees the answer with its decision (api.py).
+// A section on which one drops an image, and sees the response with its decision (api.py).
 // Models choose some of the texts, so texts enter the page only as text nodes.
 
 import { html } from "./elements.js";
@@ -9,7 +9,7 @@ const percent = (share) => `${(share * 100).toFixed(1)}%`;
 const picker = Object.assign(html("input", ""), { type: "file", accept: "image/*" });
 const models = Object.assign(html("select", ""), { ariaLabel: "Model", hidden: true });
 const canvas = Object.assign(html("canvas", ""), { hidden: true });
-const result = Object.assign(html("div", ""), { id: "answer", role: "status" });
+const result = Object.assign(html("div", ""), { id: "prediction", role: "status" });
 const command = html("code", "soft");
 const section = Object.assign(
   html("section", "", html("div", "heading", html("h2", "", "Try an image"), models),
@@ -56,23 +56,23 @@ async function drawImage(file, objects) {
   }
 }
 
-function describe(answer) {
-  const found = [...answer.classes, ...answer.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
-  if (answer.objects.length > SHOWN_OBJECTS) found.push(html("p", "soft", `And ${answer.objects.length - SHOWN_OBJECTS} more.`));
-  const outputs = (answer.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
+function describe(response) {
+  const found = [...prediction.classes, ...prediction.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
+  if (response.objects.length > SHOWN_OBJECTS) found.push(html("p", "soft", `And ${response.objects.length - SHOWN_OBJECTS} more.`));
+  const outputs = (response.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
   const shown = found.length || outputs.length ? [...found, ...outputs] : [html("p", "", "Nothing was found.")];
-  return [html("div", "", shown), html("div", "", decisionText(answer), answer.notes.map((note) => html("p", "soft", `Note: ${note}.`)))];
+  return [html("div", "", shown), html("div", "", decisionText(response), response.notes.map((note) => html("p", "soft", `Note: ${note}.`)))];
 }
 
 async function send(file) {
   if (!file) return;
   latest = file;
-  const answer = await fetch(address(), { method: "POST", body: file })
+  const response = await fetch(address(), { method: "POST", body: file })
     .then((response) => response.json())
     .catch(() => ({ error: "The device is not responding." }));
   if (file !== latest) return;
-  await drawImage(file, answer.objects ?? []);
-  result.replaceChildren(...(answer.error ? [html("span", "bad", answer.error)] : describe(answer)));
+  await drawImage(file, response.objects ?? []);
+  result.replaceChildren(...(response.error ? [html("span", "bad", response.error)] : describe(response)));
 }
 
 async function listModels() {

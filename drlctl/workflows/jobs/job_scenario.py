@@ -42,7 +42,7 @@ MAX_EPISODE_ROUNDS = 100
 EPISODE_REQUESTS = (10, 5000)
 """Fewest and most requests of an episode.  Within these limits, it lasts as long as the job, or MAX_EPISODE_ROUNDS rounds at most."""
 ERRORS_PER_LOSS = 0.1
-"""Assumed drop in the share of wrong answers if the loss falls by 1.  It is about that of the scenario `train-and-serve`."""
+"""Assumed drop in the share of wrong responses if the loss falls by 1.  It is about that of the scenario `train-and-serve`."""
 UNREACHABLE_ACCURACY = 2.0
 """A target accuracy that no job reaches.  With a target, each round waits for the evaluation of the last, as if tau were decided."""
 

@@ -1,6 +1,6 @@
 """Run a training job on the running nodes of a site, where each client trains on its own data.
 
-`run_on_machines` opens two sessions.  The first enrols the clients: each loads its data, and the answers tell at which edge it is.
+`run_on_machines` opens two sessions.  The first enrols the clients: each loads its data, and the responses tell at which edge it is.
 The second assigns the roles by these edges, and runs the rounds.  At the end, the first session stops the job on all nodes.
 """
 

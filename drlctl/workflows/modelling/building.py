@@ -63,7 +63,7 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     """Accuracy, size and times of one variant."""
 
     accuracy: tuple[float, ...]
-    """Share of right answers of each exit, on the test split; empty without labels."""
+    """Share of correct predictions of each exit, on the test split; empty without labels."""
     largest_difference: float | None
     """Largest difference from the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
@@ -85,8 +85,8 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     directory: str
     exit_ends: tuple[int, ...]
-    answer: str
-    """Kind of the answer (runtime/inference/quality.py)."""
+    prediction_type: str
+    """Kind of the prediction (runtime/inference/quality.py)."""
     full_variant: str
     variants: dict[str, VariantReport]
     lossy_choices: dict[str, Evidence]
@@ -199,7 +199,7 @@ def resolve_models(targets: Iterable[str]) -> list[str]:
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
     """The model before and after a variant is added, with measured memory.
 
-    Raises InvalidModel if the network's code has changed its answers since the model was built, and like `add_variant` and `build_spec`.
+    Raises InvalidModel if the network's code has changed its predictions since the model was built, and like `add_variant` and `build_spec`.
     """
     spec = add_variant(find_spec(name), variant, flops_share, new_name)
     check_name(spec.name)
@@ -224,7 +224,7 @@ def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
-    """The figures of a built model, from its manifest and its answers to the test split."""
+    """The figures of a built model, from its manifest and its predictions to the test split."""
     manifest = load_manifest(directory)
     variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
     return Built(
@@ -232,7 +232,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         version=manifest.version,
         directory=str(directory),
         exit_ends=manifest.exit_ends,
-        answer=manifest.answer,
+        prediction_type=manifest.prediction_type,
         full_variant=manifest.full_variant,
         variants=variants,
         lossy_choices=manifest.evidence or {},

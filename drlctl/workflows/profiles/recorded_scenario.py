@@ -122,7 +122,7 @@ class RecordedLink(NamedTuple):
     delay_s: float
     outage_share: float
     down_bytes_per_s: float
-    """The median downlink rate, measured on large answers; without any, the uplink rate."""
+    """The median downlink rate, measured on large responses; without any, the uplink rate."""
 
     def differs_from(self, usual: RecordedLink) -> bool:
         """Whether this link differs clearly from the usual one.  Delays below a millisecond are noise."""
@@ -186,7 +186,7 @@ def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteVie
     if not views:
         return None
     rate = np.clip(median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)
-    down_rate = median([view.answer_bytes / view.answer_s for view in views if view.answer_s] or [rate])
+    down_rate = median([view.response_bytes / view.response_s for view in views if view.response_s] or [rate])
     delay_s = min(median(view.delay_s for view in views), LONGEST_DELAY_S)
     return RecordedLink(traces, float(rate), delay_s, down_s / total_s, float(np.clip(down_rate, FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)))
 

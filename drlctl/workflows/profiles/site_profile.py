@@ -53,7 +53,7 @@ def fit_to_requests(reference: Profile, site_config: Scenario, requests: Sequenc
         scenario=site_config.name,
         machines={tier: replace(profile.machines[tier], emulated=site_config.topology.tier(tier).emulated) for tier in TIERS},
         memory_bytes=memory_bytes,
-        result_bytes=min(median_low(one.observation.answer_bytes for one in requests), LARGEST_INPUT_BYTES) or profile.result_bytes,
+        result_bytes=min(median_low(one.observation.response_bytes for one in requests), LARGEST_INPUT_BYTES) or profile.result_bytes,
         # A request has the speeds of the tiers that its device reached.  The cloud counts if the last request has it, or most do.
         has_cloud="cloud" in requests[-1].speeds or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
         of_running_nodes=True,
@@ -100,8 +100,8 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
         files = files.scale_times(dict.fromkeys(TIERS, 0.0))
     rng = np.random.default_rng(0)
     # `correct` has an entry for each example, by split and exit.  Only its lengths matter here.
-    answers = profile.variants[profile.full_variant].correct
-    num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in answers.items()}
+    responses = profile.variants[profile.full_variant].correct
+    num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in responses.items()}
     return replace(profile, files=replace(files, num_bytes=num_bytes))
 
 
@@ -131,7 +131,7 @@ def _fit_overheads(profile: Profile, site_config: Scenario, requests: Sequence[R
             view = request.observation.links[index]
             if request.ended.link_bytes[index] and not view.outstanding_bytes:  # it used the link, and found it empty
                 sending_s = request.ended.link_bytes[index] / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
-                sending_s += view.expect_answer_s(request.observation.answer_bytes)
+                sending_s += view.expect_response_s(request.observation.response_bytes)
                 unexplained_s.setdefault(f"{name}_s", []).append(request.ended.transfer_s[index] - sending_s - 2 * view.delay_s)
     fitted_s = {name: max(0.0, median(times_s)) for name, times_s in unexplained_s.items() if len(times_s) >= FEWEST_SAMPLES}
     return replace(profile, overheads=replace(profile.overheads, **fitted_s), real_links=tuple(real_links))

@@ -161,7 +161,7 @@ class EpisodeBatch:
         setup = self.setup
         if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
-        exit_paths = setup.answers.find_exit_paths(actions, self.asked["example"])
+        exit_paths = setup.predictions.find_exit_paths(actions, self.asked["example"])
         self.index += 1
         return self._price_ended(self._advance(exit_paths))
 

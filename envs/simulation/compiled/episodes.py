@@ -58,7 +58,7 @@ class Pool:
         self._ends = np.array([(numbers[lower], numbers[upper]) for lower, upper in setup.connections]).T
         """[2, hops] the lower and the upper node."""
         episodes = [(draw_episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
-        drawn = [draw_all_requests(each.workload, seed, setup.answers.num_examples, num_devices) for each, seed in episodes]
+        drawn = [draw_all_requests(each.workload, seed, setup.predictions.num_examples, num_devices) for each, seed in episodes]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
         self.arrivals = np.stack([_sort_arrivals(requests, setup.more_bytes) for requests in drawn])
         """[P, S + 1] the DrawnArrival records."""

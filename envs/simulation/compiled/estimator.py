@@ -57,7 +57,7 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     estimate.upstream_s = edge_s + wan_delays_s + cloud_s
     estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s) + 2 * link.delay_s + estimate.upstream_s
     estimate.least_s += estimate.remainder_s
-    answer_s = estimate.answer_s = link_estimate.get_recent_answer_s(link, now_s)
+    response_s = estimate.response_s = link_estimate.get_recent_response_s(link, now_s)
     if attempt.tier > DEVICE:
         return
 
@@ -68,16 +68,16 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
     estimate.arrives_at_s = now_s + arrives_s
     computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s)
-    estimate.expected_at_s = now_s + estimate_done_s(computed_s, load.downlink_s, answer_s)
-    return_s = answer_s + link_estimate.estimate_extra_delay_s(link)
-    estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
+    estimate.expected_at_s = now_s + estimate_done_s(computed_s, load.downlink_s, response_s)
+    return_s = response_s + link_estimate.estimate_extra_delay_s(link)
+    estimate.link_share = compute_window_share(response_s, return_s, computed_s, 0.0, 0)
     if demand.top == EDGE:
         last_server = estimate.edge_load_s, edge_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
         estimate.surplus_s = compute_surplus_s(load.edge_s - arrives_s, edge_s, edge_s)
     else:
         last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
         estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud_s, cloud_s)
-    downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, answer_s, answer_s)
+    downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, response_s, response_s)
     estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
     estimate.window_share = compute_window_share(*last_server, hop.upstream_report.num_others)
 
@@ -113,7 +113,7 @@ def expect_load(sim: SimState, hop: Hop) -> HopLoad:
         attempt = sim.attempts[place]
         place = attempt.following
         estimate = attempt.estimate
-        downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
+        downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
         there_at_s = min(estimate.arrives_at_s, now_s)
         if sim.demands[attempt.path].has_stages[EDGE]:
             num_on_edge += 1

@@ -307,7 +307,7 @@ def on_receipt(sim: SimState, event: ScheduledEvent) -> None:
         hop.queue_at_s = empty_at_s
     if event.kind == RESULT:
         charge_traffic(sim, event.hop, tcp_model.estimate_traffic(num_bytes))
-        link_estimate.on_answer(hop.estimate, num_bytes, empty_at_s, event.at_s)
+        link_estimate.on_response(hop.estimate, num_bytes, empty_at_s, event.at_s)
 
 
 def on_pong(sim: SimState, event: ScheduledEvent) -> None:
@@ -345,7 +345,7 @@ def _copy_upstream_report(source: UpstreamReport, target: UpstreamReport) -> Non
     target.wan_bytes_per_s = source.wan_bytes_per_s
     target.wan_delay_s = source.wan_delay_s
     target.wan_age_s = source.wan_age_s
-    target.wan_answer_s = source.wan_answer_s
+    target.wan_response_s = source.wan_response_s
 
 
 def compute_report_age_s(hop: Hop, received_at_s: float, at_s: float) -> float:

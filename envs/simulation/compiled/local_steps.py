@@ -3,7 +3,7 @@
     weights arrive --> tau local steps --> update on the uplink --> wait for the other clients --> aggregation --> weights to the device
 
 Requests interrupt local steps, as on the nodes (runtime/training/worker.py), so local steps never delay requests on the device. The update
-waits on the uplink like any payload. The weights and the answers of requests do not delay each other. The job ends with the last arrival.
+waits on the uplink like any payload. The weights and the predictions of requests do not delay each other. The job ends with the last arrival.
 
 The simulator's loop calls one function for each of three events. `SimState` is here the state of one environment (state.py), and
 `env.steps` that of its job, which ends at `steps.last_s`. TRAINER is the index of the device that trains, and also of its uplink.

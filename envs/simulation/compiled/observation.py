@@ -28,7 +28,7 @@ from drlctl.runtime.core.reports.trends import advance_averages
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 
 (
-    DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_ANSWER, WAN_ANSWER,
+    DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_RESPONSE, WAN_RESPONSE,
     UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
     UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE, WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN,
     EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, WAITED, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
@@ -112,8 +112,8 @@ def _observe_links(uplink: Hop, now_s: float, raw: MutableSequence[float]) -> No
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.compute_age_s(uplink.estimate, now_s)
-    raw[UPLINK_ANSWER] = link_estimate.get_recent_answer_s(uplink.estimate, now_s)
-    raw[WAN_ANSWER] = uplink.upstream_report.wan_answer_s
+    raw[UPLINK_RESPONSE] = link_estimate.get_recent_response_s(uplink.estimate, now_s)
+    raw[WAN_RESPONSE] = uplink.upstream_report.wan_response_s
     raw[WAN_RATE] = uplink.upstream_report.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.upstream_report.wan_delay_s
     raw[WAN_AGE] = uplink.upstream_report.wan_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)

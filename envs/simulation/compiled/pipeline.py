@@ -89,7 +89,7 @@ def send(sim: SimState, attempt: SimulatedAttempt) -> None:
     work = hops.send_up(sim, attempt.hop, WORK, request.place, num_bytes)
     work.attempt = attempt.place
     slack_s = left_s - round_trip_s - estimate.upstream_s
-    work.time_s = link_estimate.convert_deadline_s(link, attempt.due_at_s, estimate.answer_s, slack_s)
+    work.time_s = link_estimate.convert_deadline_s(link, attempt.due_at_s, estimate.response_s, slack_s)
     _bind(sim, attempt, UPSTREAM)
     if attempt.tier == DEVICE:
         constants = sim.env.constants
@@ -153,7 +153,7 @@ def cancel(sim: SimState, attempt: SimulatedAttempt) -> None:
         workers.cancel_job(sim, attempt)
     else:
         _note_end(sim, attempt, has_response=False)
-        link_estimate.on_abandon(sim.hops[attempt.hop].estimate, attempt.estimate.answer_s, sim.env.now_s)
+        link_estimate.on_abandon(sim.hops[attempt.hop].estimate, attempt.estimate.response_s, sim.env.now_s)
         heartbeat.hurry(sim.hops[attempt.hop].heartbeat, sim.env.now_s)
         hops.send_control(sim, attempt.hop, CANCEL, attempt.request).attempt = attempt.place
     _unbind(sim, attempt)

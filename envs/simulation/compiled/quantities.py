@@ -29,8 +29,8 @@ class EndedQuantities:
 
     @property
     def error(self) -> np.ndarray:
-        """1 if the answer is wrong or missing, or the probability of that."""
-        wrong = self._setup.answers.get_errors(self._ended["final_path"], self._ended["example"])
+        """1 if the prediction is wrong or missing, or the probability of that."""
+        wrong = self._setup.predictions.get_errors(self._ended["final_path"], self._ended["example"])
         return np.maximum(wrong, self.miss)
 
     @property
@@ -46,7 +46,7 @@ class EndedQuantities:
 
     @property
     def memory_bytes(self) -> np.ndarray:
-        """Memory of the tiers that answered; without an answer that of the device, if it has computed."""
+        """Memory of the tiers that answered; without a prediction that of the device, if it has computed."""
         of_device = self._setup.profile.memory_bytes.get("device", 0) * self._ended["has_computed"]
         return np.where(self._ended["is_answered"], self._setup.memory_bytes[self._ended["final_path"]], of_device)
 
@@ -62,6 +62,6 @@ class EndedBatch(msgspec.Struct, frozen=True, kw_only=True):
     """`cost` by term."""
     latency_s: np.ndarray
     answered: np.ndarray
-    """bool: whether there was an answer by the deadline."""
+    """bool: whether there was a prediction by the deadline."""
     quantities: Any
     """All quantities of the requests; in the event-driven simulator only the CONSTRAINED ones."""

@@ -154,4 +154,4 @@ def _report_upstream(wan: Hop, now_s: float, report: UpstreamReport) -> None:
     report.wan_bytes_per_s = wan.estimate.rate_bytes_per_s
     report.wan_delay_s = wan.estimate.delay_s
     report.wan_age_s = link_estimate.compute_age_s(wan.estimate, now_s)
-    report.wan_answer_s = link_estimate.get_recent_answer_s(wan.estimate, now_s)
+    report.wan_response_s = link_estimate.get_recent_response_s(wan.estimate, now_s)

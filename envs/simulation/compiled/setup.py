@@ -1,4 +1,4 @@
-"""Constants of the compiled simulator: the demands of decisions, and measured answers.
+"""Constants of the compiled simulator: the demands of decisions, and measured predictions.
 
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
 example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import find_escalations, find_right_answers
+from drlctl.envs.cost.exit_paths import find_correct_predictions, find_escalations
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
@@ -63,14 +63,14 @@ class Setup:
         self.joules = np.array(all_paths.joules)
         """[V] energy from the profile's table; empty if it is modelled."""
         self.memory_bytes = np.array(all_paths.memory_bytes)
-        self.answers = Answers(all_paths, profile, split, expected_error, scenario.lossy.agreement or DEFAULT_AGREEMENT)
+        self.predictions = PredictionTables(all_paths, profile, split, expected_error, scenario.lossy.agreement or DEFAULT_AGREEMENT)
         if profile.files is None:
             sizes = None
         else:
             sizes = np.array(profile.files.num_bytes[split], dtype=np.float64)
         self.file_bytes = sizes
         """float64 [examples]: size of each image file, or None if inputs are tensors."""
-        self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
+        self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.predictions.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
         self.constants = _build_constants(scenario, profile, split, manifest, first_backup)
 
@@ -125,10 +125,10 @@ def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest:
     )
 
 
-class Answers:
-    """The exit path of each example under each decision, and whether its answer is wrong.
+class PredictionTables:
+    """The exit path of each example under each decision, and whether its prediction is wrong.
 
-    `expected`: use the expected error in place of the measured answer. `agreement`: the target of cascades.
+    `expected`: use the expected error in place of the measured prediction. `agreement`: the target of cascades.
     """
 
     def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool, agreement: float) -> None:
@@ -139,13 +139,13 @@ class Answers:
         has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
         self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples, agreement) if has_early_exits else None
         self._expected = np.array(cost_model.expected_error) if expected else None
-        # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
+        # Exit paths with the same predictions share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
         for exit_path, exit in enumerate(cost_model.exit_path_exit):
             decision = cost_model.exit_path_steps[exit_path]
-            # A codec counts as lossless if the profile has no answers of its own for it.
+            # A codec counts as lossless if the profile has no predictions of its own for it.
             lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
             if lossless:
                 key: tuple[object, ...] = (decision.variant, exit)
@@ -153,7 +153,7 @@ class Answers:
                 key = (decision.variant, exit, decision.codec, decision.cuts)
             if key not in kinds:
                 kinds[key] = len(rows)
-                rows.append(1.0 - find_right_answers(profile, decision, exit, split))
+                rows.append(1.0 - find_correct_predictions(profile, decision, exit, split))
             self._start[exit_path] = kinds[key] * self.num_examples
         self._wrong = np.concatenate(rows)
 
@@ -165,7 +165,7 @@ class Answers:
         return exit_paths
 
     def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
-        """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
+        """1.0 if the prediction is wrong, else 0.0, or the expected error; [N]."""
         return self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
 
 

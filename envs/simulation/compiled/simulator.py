@@ -54,7 +54,7 @@ class VectorSim:
 
     `split`: part of the data set that the inputs are drawn from.
     `decisions`: the decisions of the actions; by default the scenario's action set.
-    `expected_error`: use expected errors in place of the measured answer to each input.  This reduces the variance of the rewards.
+    `expected_error`: use expected errors in place of the measured prediction to each input.  This reduces the variance of the rewards.
     `pool_size`: the number of device episodes that a reset draws.  Later episodes combine them.
     `own_price`: the price of requests in place of the scenario's objective.
     `varied_share`: the share of the episodes with other links and loads than the scenario's (envs/simulation/variation.py).

@@ -306,7 +306,7 @@ class UpstreamReport:
     wan_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
     wan_delay_s: float = 0.0
     wan_age_s: float = UNKNOWN_AGE_S
-    wan_answer_s: float = 0.0
+    wan_response_s: float = 0.0
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ from drlctl.runtime.profiling.profile import Profile
 class EventSim:
     """N simulated environments.  Each step decides one request in each of them.  When the episodes end, new ones start at once.
 
-    `expected_error`: a wrong answer counts by its probability.  `varied_share`: the share of episodes with other links and loads than
+    `expected_error`: a wrong prediction counts by its probability.  `varied_share`: the share of episodes with other links and loads than
     the scenario's.  Arguments, methods and errors are those of VectorSim, the compiled simulator, with these differences:
 
     Every episode has its own seed, so `pool_size` has no effect.  `pending_cost` is the sum of the predictions.
@@ -55,7 +55,7 @@ class EventSim:
         self._expected_error = expected_error
         self._constants = SimulationConstants(scenario, profile, split)
         setup = Setup(scenario, profile, self.cost_model, split, expected_error)
-        self._answers = setup.answers
+        self._answers = setup.predictions
         self._indices = {decision: index for index, decision in enumerate(setup.decisions)}
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
@@ -176,9 +176,9 @@ class EventSim:
         )
 
     def _compute_errors(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:
-        """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
+        """[n] 1 if the prediction is wrong, or its expected error; 0 without a prediction.
 
-        Reused answers have no expected error, because the decision that computed them is unknown.
+        Reused predictions have no expected error, because the decision that computed them is unknown.
         Nor has a fallback that is not among `Setup.decisions`.
         """
         wrong = np.array([float(one.correct is False) for _, one in found])
@@ -195,7 +195,7 @@ class EventSim:
         return outcome.decided_by != "fallback" or outcome.decision in self._indices
 
     def _find_action(self, env: int, outcome: Outcome) -> int:
-        """Index of the decision that produced the answer.  Those of failovers are numbered after the actions."""
+        """Index of the decision that produced the prediction.  Those of failovers are numbered after the actions."""
         if outcome.decided_by == "fallback" and outcome.decision is not None:
             return self._indices[outcome.decision]
         return self._actions[env][outcome.request_id]

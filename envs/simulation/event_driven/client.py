@@ -39,9 +39,9 @@ class DeviceClient:
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
         self.inputs[request_id].decision = decision
-        answer = Decided(request_id=request_id, decision=decision)
+        prediction = Decided(request_id=request_id, decision=decision)
         at_s = self._clock.now_s + self._constants.profile.overheads.base_s
-        self._clock.at(at_s, self.device.receive, "down", b"client", answer)
+        self._clock.at(at_s, self.device.receive, "down", b"client", prediction)
 
     def cancel(self, request_id: int) -> None:
         """Withdraw a request, which then gets no outcome."""

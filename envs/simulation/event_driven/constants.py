@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
-from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
+from drlctl.envs.simulation.event_driven.worker import KnownPredictions, Worker
 from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import make_background_decision
@@ -40,7 +40,7 @@ class SimulationConstants:
         self.manifests = build_tier_manifests(profile, split, spec)
         self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
         labels = self.examples.labels if self.examples is not None else None
-        self.answers = KnownAnswers(profile, split, labels, has_margins=scenario.lossy.agreement is not None)
+        self.predictions = KnownPredictions(profile, split, labels, has_margins=scenario.lossy.agreement is not None)
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
         self._set_nodes(draw_episode_scenario(scenario, profile, 0))
@@ -63,7 +63,7 @@ class SimulationConstants:
         """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""
         key = node.tier, self.profile.find_cores(self.topology, node.tier, node.name).speedup
         if key not in self._workers:
-            self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.answers, key[1])
+            self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.predictions, key[1])
         return self._workers[key]
 
     def vary_episode(self, seed: int, varied_share: float) -> SimulationConstants:

@@ -179,7 +179,7 @@ class EventEpisode:
         # Each device counts its requests from 0, so convert to the episode's ids.
         if client.first_id and isinstance(message, Observation | Outcome):
             message = replace(message, request_id=client.first_id + message.request_id)
-        if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownAnswers
+        if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownPredictions
             message = replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
         match message:
             case Observation(request_id=request_id):
@@ -226,7 +226,7 @@ class EventEpisode:
         return device.observer.observe(request, now_s)[1]
 
     def _finish(self, outcome: Outcome) -> None:
-        """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""
+        """Store an outcome with the correctness of the prediction, and the profile's leakage and energy."""
         client = self._find_client(outcome.request_id)
         simulated_input = client.inputs[outcome.request_id - client.first_id]
         profile = self._constants.profile
@@ -234,7 +234,7 @@ class EventEpisode:
         joules = outcome.energy_joules
         if outcome.decision is not None and (info := profile.variants[outcome.decision.variant]).has_energy:
             joules = info.joules(outcome.decision.cuts, profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit])
-        label = self._constants.answers.label(simulated_input.example)
+        label = self._constants.predictions.label(simulated_input.example)
         right = outcome.prediction == label if outcome.prediction is not None else None
         named = outcome.prediction if profile.classes else None
         self._ended.append(replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules))

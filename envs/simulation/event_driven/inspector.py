@@ -1,6 +1,6 @@
 """Simulated input inspectors, which compute fingerprints and thumbnails.
 
-A node inspects an input to find out whether it can reuse an earlier answer.  The fingerprint is the key of its cache: a digest for equal
+A node inspects an input to find out whether it can reuse an earlier prediction.  The fingerprint is the key of its cache: a digest for equal
 inputs, and optionally a sketch for similar ones.  The frame filter compares thumbnails.
 Durations come from the profile.  Sketches and thumbnails come from the real images, whereas a digest hashes only the input's identity.
 """

@@ -43,5 +43,5 @@ def _build_dependencies(constants: SimulationConstants, tier: Tier) -> NodeDepen
         host_cores=constants.cores[tier].number,
         is_profiled=True,
         bytes_of=constants.payloads.count_bytes,
-        read=constants.answers.read,
+        read=constants.predictions.read,
     )

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import find_right_answers
+from drlctl.envs.cost.exit_paths import find_correct_predictions
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.core.device.outcomes import read_answer
-from drlctl.runtime.core.device.request import ExitAnswer
+from drlctl.runtime.core.device.outcomes import read_prediction
+from drlctl.runtime.core.device.request import ExitPrediction
 from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.messages import TIERS, Decision, Tier
@@ -21,7 +21,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 MAX_READ = 10_000
-"""Largest number of parsed logits that are cached. The limit is needed because reused answers are new objects each time."""
+"""Largest number of parsed logits that are cached. The limit is needed because reused predictions are new objects each time."""
 
 
 class RunCost(NamedTuple):
@@ -33,16 +33,16 @@ class RunCost(NamedTuple):
     """Exit at which the request leaves on this tier; None if it does not."""
 
 
-class KnownAnswers:
-    """Made-up logits for each exit and example.  One class has a logit so high that the answer is certain.
+class KnownPredictions:
+    """Made-up logits for each exit and example.  One class has a logit so high that the prediction is certain.
 
-    A profile has the correctness of each answer, but not its class.  A right answer is the example's label, and a wrong one is the next
-    class.  That is enough, because answers are only compared with labels.  Without classes, an answer is a number: twice the index of the
+    A profile has the correctness of each prediction, but not its class.  A correct prediction is the example's label, and a wrong one is the next
+    class.  That is enough, because answers are only compared with labels.  Without classes, a prediction is a number: twice the index of the
     example, and one more if it is wrong.
     """
 
     def __init__(self, profile: Profile, split: str, labels: np.ndarray | None, *, has_margins: bool = False) -> None:
-        """`labels`: labels of the split's examples; None if no answer is reused for another example.  Then every label is 0.
+        """`labels`: labels of the split's examples; None if no prediction is reused for another example.  Then every label is 0.
 
         `has_margins`: whether the logits of a cascade's possible first steps have their measured margins.
         """
@@ -50,17 +50,17 @@ class KnownAnswers:
         self._profile = profile
         self._split = split
         self._labels = labels
-        answers = 30.0 * np.eye(len(profile.classes), dtype=np.float32)
+        predictions = 30.0 * np.eye(len(profile.classes), dtype=np.float32)
         if not profile.classes:
             num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-            answers = np.arange(2 * num_examples, dtype=np.float32)[:, None]
+            predictions = np.arange(2 * num_examples, dtype=np.float32)[:, None]
             self._labels = 2 * np.arange(num_examples)
-        self._answers = [pack([row]) for row in answers[:, None]]
+        self._answers = [pack([row]) for row in predictions[:, None]]
         self._right: dict[tuple[Decision, int], list[bool]] = {}
-        self._read: dict[tuple[int, int], tuple[Payload, ExitAnswer | None]] = {}
+        self._read: dict[tuple[int, int], tuple[Payload, ExitPrediction | None]] = {}
 
     def label(self, example: int) -> int:
-        """The right class, or the number of the right answer."""
+        """The right class, or the number of the correct prediction."""
         if self._labels is None:
             return 0
         return int(self._labels[example])
@@ -69,24 +69,24 @@ class KnownAnswers:
         """The logits of an exit for an example with this decision."""
         key = decision, exit
         if key not in self._right:
-            self._right[key] = find_right_answers(self._profile, decision, exit, self._split).astype(bool).tolist()
+            self._right[key] = find_correct_predictions(self._profile, decision, exit, self._split).astype(bool).tolist()
         wrong = not self._right[key][example]
-        answer = (self.label(example) + wrong) % len(self._answers)
+        prediction = (self.label(example) + wrong) % len(self._answers)
 
         checks = self._profile.variants[decision.variant].checks.get(self._split) if self._has_margins else None
         if not checks or not checks[exit]:
-            return self._answers[answer]
+            return self._answers[prediction]
         logits = np.zeros((1, len(self._answers)), np.float32)
-        logits[0, answer] = abs(checks[exit][example])
+        logits[0, prediction] = abs(checks[exit][example])
         return pack([logits])
 
-    def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
-        """`read_answer`, cached by the id of `logits`. The cache keeps the logits alive, so that no other object gets their id."""
+    def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitPrediction | None:
+        """`read_prediction`, cached by the id of `logits`. The cache keeps the logits alive, so that no other object gets their id."""
         key = id(logits), exit
         if key not in self._read:
             if len(self._read) >= MAX_READ:
                 self._read.clear()
-            self._read[key] = logits, read_answer(manifest, variant, exit, logits)
+            self._read[key] = logits, read_prediction(manifest, variant, exit, logits)
         return self._read[key][1]
 
 
@@ -94,13 +94,13 @@ class Worker:
     """The workers of one tier.  `speedup`: how many times as long a run takes if it is not alone, and so has only one thread."""
 
     def __init__(
-        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers, speedup: float
+        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, predictions: KnownPredictions, speedup: float
     ) -> None:
         self._speedup = speedup
         self._profile = profile
         self._tier = tier
         self._payloads = payloads
-        self._answers = answers
+        self._answers = predictions
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
         self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
         self._cached: dict[tuple[object, ...], RunCost] = {}

@@ -62,7 +62,7 @@ class PolicySummary(Figures, frozen=True, kw_only=True):
     memory_bytes: dict[str, int] = msgspec.field(default_factory=dict)
     """Tier -> peak resident set size of its node."""
     exits: dict[str, float] = msgspec.field(default_factory=dict)
-    """Exit -> share of the answers."""
+    """Exit -> share of the predictions."""
     seeds: tuple[int, ...] = ()
     statuses: dict[str, int] = msgspec.field(default_factory=dict)
     decided_by: dict[str, int] = msgspec.field(default_factory=dict)

@@ -40,7 +40,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     latency: Estimate
     """Geometric mean of on/off over the requests, minus 1."""
     accuracy: Estimate | None
-    """Absolute difference, -1..1.  None if the answers have no labels."""
+    """Absolute difference, -1..1.  None if the predictions have no labels."""
     energy: Estimate | None
     """Change of the mean.  None if a mean is not above 0."""
     link_bytes: float | None

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 CAPTION = (
     "On minus off for each technique, over the same requests, with 95 % intervals. Grey bars are better, hatched bars are worse."
-    " Very long bars are cut off; the numbers beside them are not. A request without an answer counts as wrong."
+    " Very long bars are cut off; the numbers beside them are not. A request without a prediction counts as wrong."
 )
 LATENCY_CHANGE = ("latency change", "geometric mean of on/off over the same requests, with its 95 % interval")
 

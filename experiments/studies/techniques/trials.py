@@ -31,7 +31,7 @@ REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83
 """Zipf exponent of repeated images.  Source: Breslau et al., INFOCOM 1999: 0.64 to 0.83 at web proxies."""
 SIMILAR_BITS = 24
-"""Largest distance, in bits out of 256, at which the cache treats images as similar.  Calibrated on digits for 5 % wrong answers."""
+"""Largest distance, in bits out of 256, at which the cache treats images as similar.  Calibrated on digits for 5 % wrong predictions."""
 FRAMES_PER_IMAGE = 3.0
 """Consecutive requests for a popular image, so that short episodes have repetitions too."""
 FRAMES_PER_SCENE = 6.0

@@ -28,7 +28,7 @@ DEADLINE_S = 60.0
 def analyse_frames(
     frames: FramesBySize, model_dirs: Sequence[Path], scenario: Scenario, tier: Tier, progress: Progress
 ) -> dict[str, list[Analysis]]:
-    """Let each model answer each frame at each size, on one tier of the scenario's nodes.  Returns the answers by view.
+    """Let each model answer each frame at each size, on one tier of the scenario's nodes.  Returns the predictions by view.
 
     Raises InvalidInput for models that are no detectors of the same classes, and SystemFailure if a node or a request fails.
     """
@@ -39,14 +39,14 @@ def analyse_frames(
         if manifest.classes != manifests[0].classes:
             raise InvalidInput(f"{manifest.model} has other classes than {manifests[0].model}; add both with the same --classes")
     num_frames = len(next(iter(frames.values())))
-    answers: dict[str, list[Analysis]] = {}
+    predictions: dict[str, list[Analysis]] = {}
     with open_device_session(scenario.topology.strip_reuse(), model_dirs) as session:
         for number in range(num_frames):  # the views take turns, so that other load on the host slows them alike
             progress("detecting objects", number / num_frames)
             for manifest, size in product(manifests, frames):
                 view = f"{manifest.model} at {size[0]}x{size[1]}"
-                answers.setdefault(view, []).append(_analyse(session, manifest, tier, frames[size][number], size))
-    return answers
+                predictions.setdefault(view, []).append(_analyse(session, manifest, tier, frames[size][number], size))
+    return predictions
 
 
 def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray, size: tuple[int, int]) -> Analysis:
@@ -55,7 +55,7 @@ def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray,
     decision = Decision(model=manifest.model, variant=manifest.full_variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
     outcome, outputs = session.infer_tensors(manifest.model, [file], DEADLINE_S, decision)
     if outcome.status != "ok":
-        raise SystemFailure(f"a frame got no answer from the {tier}: {outcome.status}: {outcome.message}")
+        raise SystemFailure(f"a frame got no prediction from the {tier}: {outcome.status}: {outcome.message}")
     frame = manifest.frame
     objects = find_objects(outputs, manifest.reading, (frame.height, frame.width))
     # A row is x1, y1, x2, y2, class, confidence.  The corners change from pixels of the network's input to shares of the image.
@@ -65,14 +65,14 @@ def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray,
 
 
 def compare_settings(
-    answers: dict[str, list[Analysis]], scenario: Scenario, target: float, cost: CostName, *, root: Path, run_name: str | None
+    predictions: dict[str, list[Analysis]], scenario: Scenario, target: float, cost: CostName, *, root: Path, run_name: str | None
 ) -> RunFolder:
     """Rank the settings on the first half of the frames, test the strategies on the second, and write video.json into a run folder.
 
     Raises InvalidInput if a half has no object, because every setting would then look right.
     """
-    tuner = CameraTuner(answers, target, cost)
-    golden = answers[tuner.golden.view]
+    tuner = CameraTuner(predictions, target, cost)
+    golden = predictions[tuner.golden.view]
     first = range(len(golden) // 2)
     second = range(len(first), len(golden))
     counts = [sum(len(golden[frame].objects) for frame in half) for half in (first, second)]

@@ -1,6 +1,6 @@
-"""Accuracy and cost of a camera's settings and strategies, computed from recorded answers.  No request is sent here.
+"""Accuracy and cost of a camera's settings and strategies, computed from recorded predictions.  No request is sent here.
 
-A view is a model at a resolution, and run.py records its answer to every frame.  A setting analyses every n-th frame in one view.
+A view is a model at a resolution, and run.py records its prediction to every frame.  A setting analyses every n-th frame in one view.
 The golden setting analyses every frame in the first view, and its objects count as the truth.
 A strategy either keeps one setting (`score_fixed`), or chooses anew in each window of frames (`score_retuned`).
 """
@@ -36,7 +36,7 @@ class FrameCost(msgspec.Struct, frozen=True):
 
 
 class Analysis(NamedTuple):
-    """The answer to one frame."""
+    """The prediction to one frame."""
 
     objects: np.ndarray
     """[N, 6] as from `find_objects`, but with corners as shares of the frame's size."""
@@ -53,7 +53,7 @@ class CameraSetting(NamedTuple):
         return f"{self.view}, 1 in {self.interval}"
 
     def choose_requests(self, frames: range) -> list[tuple[str, int]]:
-        """For each frame, the view and the frame whose answer counts.  A skipped frame repeats the last answer."""
+        """For each frame, the view and the frame whose prediction counts.  A skipped frame repeats the last prediction."""
         return [(self.view, frame - index % self.interval) for index, frame in enumerate(frames)]
 
 
@@ -71,13 +71,13 @@ class StrategyRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CameraTuner:
-    """Compares settings.  `answers` has the analysis of every frame for each view, the golden one first.  `target` is the least F1."""
+    """Compares settings.  `predictions` has the analysis of every frame for each view, the golden one first.  `target` is the least F1."""
 
-    def __init__(self, answers: Mapping[str, Sequence[Analysis]], target: float, cost: CostName) -> None:
-        self._answers = answers
+    def __init__(self, predictions: Mapping[str, Sequence[Analysis]], target: float, cost: CostName) -> None:
+        self._answers = predictions
         self._target = target
         self._cost = cost
-        self.settings = [CameraSetting(view, interval) for view in answers for interval in INTERVALS]
+        self.settings = [CameraSetting(view, interval) for view in predictions for interval in INTERVALS]
         self.golden = self.settings[0]
 
     def rank(self, settings: Sequence[CameraSetting], frames: range) -> list[CameraSetting]:
@@ -118,7 +118,7 @@ class CameraTuner:
         shown: Sequence[tuple[str, int]],
         tried: Sequence[tuple[str, int]] = (),
     ) -> StrategyRow:
-        """`shown` has the request whose answer counts for each frame.  Each request in it or in `tried` is paid once."""
+        """`shown` has the request whose prediction counts for each frame.  Each request in it or in `tried` is paid once."""
         num_objects = 0
         num_matched = 0
         for frame, (view, analysed) in zip(frames, shown, strict=True):

@@ -48,14 +48,14 @@ class CascadeGates:
     def judge(self, request: DeviceRequest, step: FirstStep, at_s: float) -> bool:
         """Record the response of a request's first step, and return whether it is safe enough to deliver."""
         assert request.response is not None
-        assert request.answer is not None
-        if request.answer.prediction is None:  # a batch
+        assert request.prediction is not None
+        if request.prediction.prediction is None:  # a batch
             return False
 
         reading = request.hosted.manifest.reading
         scores = unpack(request.response.outputs).tensors[reading.outputs[0]]
         margin = float(compute_margins(read_logits(reading, scores.reshape(-1))))
-        request.first_prediction = FirstPrediction(step, request.answer.prediction, margin)
+        request.first_prediction = FirstPrediction(step, request.prediction.prediction, margin)
 
         target = request.hosted.allowance.agreement or DEFAULT_AGREEMENT
         calibration = self._find_calibration(request, step)
@@ -120,7 +120,7 @@ def keep_first_response(request: DeviceRequest, pipeline: Pipeline) -> None:
 
 def escalate(request: DeviceRequest) -> None:
     """Forget a request's first step. From now on it accepts only an exact response."""
-    request.computed = request.response = request.answer = None
+    request.computed = request.response = request.prediction = None
     request.losses = ""
     request.options = []
     request.hedge_at_s = math.inf
@@ -132,6 +132,6 @@ def restore_first_round(request: DeviceRequest, at_s: float) -> Response | None:
     kept = request.first_round
     if kept is None or at_s >= kept.expires_at_s:
         return None
-    for name in ("first", "computed", "response", "answer", "losses"):
+    for name in ("first", "computed", "response", "prediction", "losses"):
         setattr(request, name, getattr(kept, name))
     return request.response

@@ -297,7 +297,7 @@ class Dispatcher:
     def _may_decide(self, request: DeviceRequest, known: dict[object, bool], at_s: float) -> bool:
         """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return.
 
-        `known` keeps the answers for further requests of the tenant, while no attempt starts.
+        `known` keeps the responses for further requests of the tenant, while no attempt starts.
         """
         routes = self._node.peers.routes
         for peer in routes:
@@ -410,8 +410,8 @@ def _is_link_stuck(up: Connection, request: Request, at_s: float) -> bool:
 
 def _awaits_only_small_responses(peer: Peer) -> bool:
     """Whether a route is busy with attempts that will not measure its downlink, such as another model's."""
-    least_bytes = peer.connection.estimate.answer_bytes / 2
-    return bool(peer.attempts) and all(each.estimate.answer_bytes < least_bytes for each in peer.attempts.values())
+    least_bytes = peer.connection.estimate.response_bytes / 2
+    return bool(peer.attempts) and all(each.estimate.response_bytes < least_bytes for each in peer.attempts.values())
 
 
 def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:

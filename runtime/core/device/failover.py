@@ -253,8 +253,8 @@ class Failover:
                 continue
             if is_valid:
                 # Each server on the way has added a span. An edge that has only forwarded the request has proven nothing.
-                peer.breakers.note_answer(TIERS[2 - judged.plan.has_stages[EDGE] : 1 + len(judged.upstream_spans)])
+                peer.breakers.note_response(TIERS[2 - judged.plan.has_stages[EDGE] : 1 + len(judged.upstream_spans)])
             elif judged is not attempt:
-                peer.breakers.note_answer([TIERS[judged.plan.top]])
+                peer.breakers.note_response([TIERS[judged.plan.top]])
             elif request.submit.decision is None and not request.has_failed_on_device:  # else the server is not to blame
                 peer.breakers.note_failure(TIERS[judged.plan.top], at_s)

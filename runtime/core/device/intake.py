@@ -16,7 +16,7 @@ from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import DevicePolicy
 from drlctl.runtime.core.request import LONGEST_S, Failed
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.answers import list_optional_outputs
+from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Submit
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import IDENTITY

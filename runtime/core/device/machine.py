@@ -27,7 +27,7 @@ from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.intake import Assigner, Intake
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.observer import Observer
-from drlctl.runtime.core.device.outcomes import Outcomes, ReadAnswer, read_answer
+from drlctl.runtime.core.device.outcomes import Outcomes, ReadPrediction, read_prediction
 from drlctl.runtime.core.device.request import DeviceRequest, Signal
 from drlctl.runtime.core.device.request_flow import RequestFlow
 from drlctl.runtime.core.device.routes import Routes
@@ -69,7 +69,7 @@ class DeviceMachine:
         *,
         edges: EdgeChoice | None = None,
         fallback: Fallback | None = None,
-        read: ReadAnswer = read_answer,
+        read: ReadPrediction = read_prediction,
         ledger: Ledger | None = None,
     ) -> None:
         radio = Radio(topology.radio_power)

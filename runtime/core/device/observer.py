@@ -100,7 +100,7 @@ class Observer:
             trends=advance_trends(self.trends, gap_s, uplink.rate_bytes_per_s, route.edge.backlog_s, route.neighbours_load),
             file_bytes=request.input_bytes if request.is_file else 0,
             tensor_bytes=request.input_bytes if (manifest.images or request.payload.codec == PACKED) and not request.is_file else 0,
-            answer_bytes=node.pipeline.estimator.sizes.estimate_answer_bytes(request),
+            response_bytes=node.pipeline.estimator.sizes.estimate_response_bytes(request),
             max_similarity=request.max_similarity,
             job=job,
             version=request.hosted.version,

@@ -1,4 +1,4 @@
-"""The outcomes of a device's requests: the answer, the parts of the latency, the energy, and their totals.
+"""The outcomes of a device's requests: the response, the parts of the latency, the energy, and their totals.
 
 A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the reply left.
 """
@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.device.ledger import Ledger
-from drlctl.runtime.core.device.request import DeviceRequest, ExitAnswer
+from drlctl.runtime.core.device.request import DeviceRequest, ExitPrediction
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
@@ -24,8 +24,8 @@ from drlctl.runtime.core.request import Attempt, Failed, Response
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.inference.answers import find_best_class, has_declared_types, is_answer
 from drlctl.runtime.inference.boxes import are_objects
+from drlctl.runtime.inference.predictions import find_best_class, has_declared_types, is_prediction
 from drlctl.runtime.messages import (
     ANSWERED,
     LATENCY_BOUNDS_S,
@@ -49,7 +49,7 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
 NO_SPAN = Span()
 NO_SERVER = NodeTelemetry(tier="edge")
 NO_RESPONSE = Response(NO_PAYLOAD, 0)
-ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
+ReadPrediction = Callable[[Manifest, str, int, Payload], ExitPrediction | None]
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
 MAX_KINDS = 300
@@ -57,31 +57,31 @@ MAX_KINDS = 300
 messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
 
 
-def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> ExitAnswer | None:
+def read_prediction(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> ExitPrediction | None:
     """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
     try:
         tensors = unpack(logits).tensors
     except MalformedMessage:
         return None
-    if not is_answer(manifest, variant, exit, tensors, omitted):
+    if not is_prediction(manifest, variant, exit, tensors, omitted):
         return None
     prediction, confidence = find_best_class(manifest, tensors) or (None, None)
-    return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
+    return ExitPrediction(prediction=prediction, confidence=confidence, exit=exit)
 
 
-def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitAnswer | None:
-    """Read the answer to a request that wants a detector's objects; None if the exit or the objects are invalid."""
+def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitPrediction | None:
+    """Read the response to a request that wants a detector's objects; None if the exit or the objects are invalid."""
     try:
         is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
     except MalformedMessage:
         return None
     if is_valid:
-        return ExitAnswer(prediction=None, confidence=None, exit=exit)
+        return ExitPrediction(prediction=None, confidence=None, exit=exit)
     return None
 
 
 def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> bool:
-    """Whether an exit's output has the right types and shapes. If `read_answer` refuses such an output, it is not finite."""
+    """Whether an exit's output has the right types and shapes. If `read_prediction` refuses such an output, it is not finite."""
     try:
         return has_declared_types(manifest, variant, exit, unpack(logits).tensors, omitted)
     except MalformedMessage:
@@ -178,7 +178,7 @@ class Outcomes:
         else:
             status = "late" if submit.grace_s and latency_s > submit.deadline_s else "ok"
         response = end if isinstance(end, Response) else NO_RESPONSE
-        answer = request.answer
+        result = request.prediction
         first = request.first
         last = request.computed or (request.attempts[-1] if request.attempts and not request.is_late and response is NO_RESPONSE else first)
         if first is not None and last is not first:
@@ -188,7 +188,7 @@ class Outcomes:
         joules = self.measure_joules(request)
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
-            accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
+            accounts.charge_energy(self._ledger.balance, joules, result is not None and response.reused == "no")
         self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
         edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
         peer = node.peers.find(last.route if last is not None else None)
@@ -204,10 +204,10 @@ class Outcomes:
             latency_s=latency_s,
             deadline_s=submit.deadline_s,
             breakdown=_break_down_latency(request, last, edge, cloud, at_s),
-            exit=answer.exit if answer is not None else None,
-            prediction=answer.prediction if answer is not None else None,
-            confidence=answer.confidence if answer is not None else None,
-            correct=_is_right(request, answer) if submit.label else None,
+            exit=result.exit if result is not None else None,
+            prediction=result.prediction if result is not None else None,
+            confidence=result.confidence if result is not None else None,
+            correct=_is_right(request, result) if submit.label else None,
             energy_joules=joules + request.heartbeat_joules,
             link_bytes=(sent_bytes, edge.sent_bytes),
             down_bytes=(sum(map(attrgetter("returned_bytes"), request.attempts)), edge.returned_bytes),
@@ -231,12 +231,12 @@ def _explain_failover(first: Attempt) -> Reason:
     return "peer_lost" if first.end.status == "peer_lost" else "refused"
 
 
-def _is_right(request: DeviceRequest, answer: ExitAnswer | None) -> bool | None:
-    """Whether the answer is the class of the request's label; None for an answer that is no class."""
-    if answer is None or answer.prediction is None:
+def _is_right(request: DeviceRequest, response: ExitPrediction | None) -> bool | None:
+    """Whether the response is the class of the request's label; None for a response that is no class."""
+    if response is None or response.prediction is None:
         return None
     classes = request.hosted.manifest.classes
-    return request.submit.label == (classes[answer.prediction] if answer.prediction < len(classes) else str(answer.prediction))
+    return request.submit.label == (classes[response.prediction] if response.prediction < len(classes) else str(response.prediction))
 
 
 def _break_down_latency(request: DeviceRequest, last: Attempt | None, edge: Span, cloud: Span, at_s: float) -> Breakdown:

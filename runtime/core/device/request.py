@@ -65,7 +65,7 @@ class DeviceRequest(Request, kw_only=True):
     computed: Attempt | None = None
     """The attempt whose response the client gets."""
     response: Response | None = None
-    answer: ExitAnswer | None = None
+    prediction: ExitPrediction | None = None
     losses: str = ""
     """The lossy techniques that produced the response; empty if it is exact."""
     first_round: DeviceRequest | None = None
@@ -87,7 +87,7 @@ class FirstPrediction(msgspec.Struct, frozen=True):
     margin: float
 
 
-class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ExitPrediction(msgspec.Struct, frozen=True, kw_only=True):
     """The meaning of an exit's outputs. Only a classifier has a prediction."""
 
     prediction: int | None

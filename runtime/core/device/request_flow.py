@@ -20,7 +20,7 @@ from drlctl.runtime.core.device.dispatcher import Dispatcher
 from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.intake import Intake
 from drlctl.runtime.core.device.observer import Observer
-from drlctl.runtime.core.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_answer, read_objects
+from drlctl.runtime.core.device.outcomes import ReadPrediction, is_well_formed, name_losses, read_objects, read_prediction
 from drlctl.runtime.core.device.request import DeviceRequest, Flow
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.latency import OVERDUE_S
@@ -51,7 +51,7 @@ class RequestFlow:
     failover: Failover
     limiter: LossLimiter
     gates: CascadeGates
-    read: ReadAnswer
+    read: ReadPrediction
     now_s: float = 0.0
     """The time of the present event, which the state machine sets."""
 
@@ -101,7 +101,7 @@ class RequestFlow:
 
     def _measure_link(self, request: DeviceRequest) -> Flow[None]:
         """Probe the link for a session's large tensors. The policy would avoid an underestimated link, and so never learn its rate."""
-        num_bytes = request.input_bytes + self.node.pipeline.estimator.sizes.estimate_answer_bytes(request)
+        num_bytes = request.input_bytes + self.node.pipeline.estimator.sizes.estimate_response_bytes(request)
         up = self.node.peers.up
         if up is not None and up.take_large_probe(num_bytes / LONG_TRANSFER_S, self.now_s):
             self.node.out.append(up.probe(self.now_s, LARGE_PROBE))
@@ -172,8 +172,8 @@ class RequestFlow:
         escalate(request)
         request.first = escalation
         end = yield from self._attempt(request, escalation)
-        if request.answer is not None and not request.losses:
-            self.gates.add_check(request, request.answer.prediction)
+        if request.prediction is not None and not request.losses:
+            self.gates.add_check(request, request.prediction.prediction)
         return end
 
     def _may_keep(self, request: DeviceRequest, plan: Plan) -> bool:
@@ -225,9 +225,9 @@ class RequestFlow:
         variant = manifest.full_variant if plan is None else plan.decision.variant
         read = read_objects if request.wants_objects else self.read
         if request.omitted:
-            read = partial(read_answer, omitted=request.omitted)
-        request.answer = read(manifest, variant, response.exit, response.outputs)
-        if request.answer is not None:
+            read = partial(read_prediction, omitted=request.omitted)
+        request.prediction = read(manifest, variant, response.exit, response.outputs)
+        if request.prediction is not None:
             request.response = response
             request.losses = name_losses(manifest, plan, response)
             return response

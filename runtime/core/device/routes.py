@@ -141,7 +141,7 @@ class Routes:
                     if not attempt.sent_at_s:
                         ahead.uplink_bytes += attempt.estimate.uplink_bytes
         uplink, wan = (*up.list_link_views(at_s), UNKNOWN_LINK)[:2]  # the wan is unknown if the peer has reported none
-        uplink = assume_downlink(uplink, self._node.pipeline.estimator.sizes.estimate_answer_bytes(request))
+        uplink = assume_downlink(uplink, self._node.pipeline.estimator.sizes.estimate_response_bytes(request))
         servers = dict(up.servers) if up.takes_work else {}
         if failing == ["edge"] and len(servers) > 1:
             load.edge_s = 2 * (request.due_at_s - request.arrived_at_s)  # hiding the edge would also close the way to its cloud

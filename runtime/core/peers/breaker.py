@@ -2,7 +2,7 @@
 
     closed --- the tier is lost, or MAX_FAILURES requests in a row fail there ---> open: policies see the tier as unreachable
     open   --- after each pause; each failure doubles it, up to LONGEST_PAUSE_S --> one request may try the tier
-    open   --- an answer, or a report that is newer than the loss ----------------> closed
+    open   --- a reply, or a report that is newer than the loss ----------------> closed
 
 A tier that reports itself as sick is avoided without probes, until it reports otherwise.
 
@@ -27,7 +27,7 @@ class Breaker:
     """The circuit breaker of one tier."""
 
     num_failed: int = 0
-    """Failed requests since the last answer."""
+    """Failed requests since the last reply."""
     is_lost: bool = False
     opened_at_s: float = 0.0
     pause_s: float = 0.0
@@ -40,7 +40,7 @@ class Breakers:
 
     def __init__(self) -> None:
         self._breakers: dict[Tier, Breaker] = {}
-        """Breakers of the tiers where requests have failed since the last answer."""
+        """Breakers of the tiers where requests have failed since the last reply."""
         self.sick: list[Tier] = []
         """The tiers that were sick in the latest report."""
 
@@ -54,7 +54,7 @@ class Breakers:
             breaker.opened_at_s = at_s
             breaker.retry_at_s = at_s + breaker.pause_s
 
-    def note_answer(self, tiers: Iterable[Tier]) -> None:
+    def note_response(self, tiers: Iterable[Tier]) -> None:
         """A request was answered with the help of these tiers."""
         for tier in tiers:
             self._breakers.pop(tier, None)

@@ -5,7 +5,7 @@
     Ping with PROBE    Pong                the rate up, while no other payload measures it
     Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the response is large
 
-Each of these answers has a Receipt, which tells when earlier Work has arrived. That gives the rate up without a message of its own.
+Each of these replies has a Receipt, which tells when earlier Work has arrived. That gives the rate up without a message of its own.
 
 The methods call the peer "the node". A transfer is a payload whose acknowledgement has not come yet.
 Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and link_estimate.py.
@@ -47,7 +47,7 @@ RESOLVED_BYTES_PER_S = 3e5
 MAX_TRANSFERS = 1024
 """Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
 LONGEST_ROUND_TRIP_S = 30.0
-"""A ping without an answer after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
+"""A ping without a reply after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
 
 
 class Connection:
@@ -407,8 +407,8 @@ class Connection:
             age_s=link_estimate.compute_age_s(link, at_s),
             overdue_s=overdue_s,
             mean_jobs=self._jobs.number and contention.compute_mean_jobs(self._jobs, at_s),
-            answer_bytes=link.answer_bytes,
-            answer_s=link.answer_s and link_estimate.get_recent_answer_s(link, at_s),
+            response_bytes=link.response_bytes,
+            response_s=link.response_s and link_estimate.get_recent_response_s(link, at_s),
         )
 
     def list_link_views(self, at_s: float) -> list[LinkView]:

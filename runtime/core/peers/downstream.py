@@ -8,7 +8,7 @@ things about the other nodes (contention.py), so that it can predict the delays 
     count_others            how many of them have sent a heartbeat lately
 
 A node that will stop waits until no downstream node needs it.
-Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for answers.
+Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for replies.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ ASK_S = 0.5
 SETTLED_ASK_S = 5.0
 """Replaces ASK_S while a device has only one edge, whose heartbeats show no change. An edge announces its move unasked."""
 MAX_UNANSWERED = 3
-"""Questions without an answer after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
+"""Questions without a reply after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
 """An offer, or a question for one, that is older than this no longer shows that its sender is there."""
 MAX_NOTED = 100
@@ -163,7 +163,7 @@ class EdgeChoice:
         return []
 
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
-        """Ask for an offer. The id is the time in microseconds, so the answer tells the round-trip time."""
+        """Ask for an offer. The id is the time in microseconds, so the reply tells the round-trip time."""
         used_by = self._name if edge in self._peers.active else None
         query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.rest_s > 0)
         if edge.is_open:
@@ -308,7 +308,7 @@ class EdgeChoice:
         """Edges that have not moved first; then by the list; then those with a cloud; then by round trip and backlog."""
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
-        return bool(edge.successor), place, -len(nodes), _estimate_answer_s(edge)
+        return bool(edge.successor), place, -len(nodes), _estimate_response_s(edge)
 
     def _may_be_home(self, edge: Peer) -> bool:
         is_cloud = edge.offer is not None and any(node.tier == "cloud" for node in edge.offer.load.nodes[:1])
@@ -391,7 +391,7 @@ class EdgeChoice:
         return self._find_refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else READY)
 
 
-def _estimate_answer_s(edge: Peer) -> float:
+def _estimate_response_s(edge: Peer) -> float:
     """Expected seconds until the edge would answer a small request, according to its last offer."""
     nodes = edge.offer.load.nodes if edge.offer is not None else ()
     leg = Leg(delay_s=edge.round_trip_s / 2, backlog_s=nodes[0].backlog_s if nodes else 0.0)

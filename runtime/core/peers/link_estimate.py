@@ -4,7 +4,7 @@ The delay is half the shortest recent round trip. The rate comes from many ackno
 There are three round trips. `2 * delay_s` serves the estimates here. `round_trip_s` gives the deviation for the heartbeat.
 `filter.round_trip_s` is subtracted from an acknowledgement's time, which leaves the sending time.
 
-connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_answer`
+connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_response`
 for the rate down. The `estimate_*_s` functions serve admission control. Those for sending are optimistic, so that doubt refuses no request.
 The compiled simulator compiles this module.
 """
@@ -41,7 +41,7 @@ PACKET_BYTES, SCHEDULING_S = 1500, 0.1
 """A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas), which says nothing of the rate."""
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
-ANSWER_LASTS = 20.0
+RESPONSE_LASTS = 20.0
 """A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times. Then a request may try a slow link again."""
 CLOCK_DRIFT = 5e-4
 """Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP (RFC 5905)."""
@@ -93,10 +93,10 @@ class LinkEstimate:
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
     """When the last byte of the acknowledged payloads left this node."""
-    answer_bytes: float = 0.0
-    """Mean size of the large answers on the way down."""
-    answer_s: float = 0.0
-    """Mean sending time of the large answers."""
+    response_bytes: float = 0.0
+    """Mean size of the large responses on the way down."""
+    response_s: float = 0.0
+    """Mean sending time of the large responses."""
     answered_at_s: float = -math.inf
     abandoned_until_s: float = -math.inf
     """Until when the responses of abandoned attempts may occupy the downlink."""
@@ -166,31 +166,31 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.is_current = is_large or link.large_at_s == -math.inf
 
 
-def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
-    """Measure the way down with a large answer. One of under half the recent size is ignored, and one of twice that size starts anew.
+def on_response(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
+    """Measure the way down with a large response. One of under half the recent size is ignored, and one of twice that size starts anew.
 
-    An empty answer would have come at `empty_at_s`. The rest is jitter and sending time.
+    An empty response would have come at `empty_at_s`. The rest is jitter and sending time.
     """
     if num_bytes < PROBE_BYTES:
         return
-    is_known = get_recent_answer_s(link, at_s) > 0
-    if is_known and 2 * num_bytes < link.answer_bytes:
+    is_known = get_recent_response_s(link, at_s) > 0
+    if is_known and 2 * num_bytes < link.response_bytes:
         return
-    weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
-    # An answer cannot use the link before the previous one has arrived.
+    weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.response_bytes else 1.0
+    # A response cannot use the link before the previous one has arrived.
     began_at_s = max(empty_at_s + _estimate_jitter_s(link), link.answered_at_s)
-    link.answer_s += weight * (max(at_s - began_at_s, SHORTEST_S) - link.answer_s)
-    link.answer_bytes += weight * (num_bytes - link.answer_bytes)
+    link.response_s += weight * (max(at_s - began_at_s, SHORTEST_S) - link.response_s)
+    link.response_bytes += weight * (num_bytes - link.response_bytes)
     link.answered_at_s = at_s
 
 
-def on_abandon(link: LinkEstimate, answer_s: float, at_s: float) -> None:
+def on_abandon(link: LinkEstimate, response_s: float, at_s: float) -> None:
     """Reserve the downlink for the response of an abandoned attempt, which may be on its way.
 
     If the next attempt took its place at once, a queue on the downlink that makes every response
     late would hardly drain.
     """
-    link.abandoned_until_s = max(link.abandoned_until_s, at_s) + answer_s
+    link.abandoned_until_s = max(link.abandoned_until_s, at_s) + response_s
 
 
 def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
@@ -216,7 +216,7 @@ def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
-    link.last_s = link.answer_s = link.mean_down_s = 0.0
+    link.last_s = link.response_s = link.mean_down_s = 0.0
     link.abandoned_until_s = -math.inf
     forget_congestion(link.congestion)
 
@@ -240,8 +240,8 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
 
 def doubt_downlink(link: LinkEstimate, at_s: float) -> None:
     """Only a large response can measure the downlink, so an old estimate improves until one is tried."""
-    if _is_outdated(link.answer_s, link.answered_at_s, at_s):
-        link.answer_s /= 2
+    if _is_outdated(link.response_s, link.answered_at_s, at_s):
+        link.response_s /= 2
 
 
 def doubt(link: LinkEstimate, at_s: float) -> bool:
@@ -275,10 +275,10 @@ def compute_age_s(link: LinkEstimate, at_s: float) -> float:
     return UNKNOWN_AGE_S
 
 
-def get_recent_answer_s(link: LinkEstimate, at_s: float) -> float:
-    """The sending time of a large answer; 0 if it was not measured lately."""
-    if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s:
-        return link.answer_s
+def get_recent_response_s(link: LinkEstimate, at_s: float) -> float:
+    """The sending time of a large response; 0 if it was not measured lately."""
+    if at_s - link.answered_at_s < LARGE_LASTS_S + RESPONSE_LASTS * link.response_s:
+        return link.response_s
     return 0.0
 
 
@@ -326,13 +326,13 @@ def _estimate_jitter_s(link: LinkEstimate) -> float:
     return min(estimate_noise_s(link.filter), link.delay_s / 2)
 
 
-def convert_deadline_s(link: LinkEstimate, due_at_s: float, answer_s: float, slack_s: float) -> float:
+def convert_deadline_s(link: LinkEstimate, due_at_s: float, response_s: float, slack_s: float) -> float:
     """When the peer must send a response, on its own clock. It is -inf before the first receipt.
 
     The offset between the clocks includes the delay back. The reserve for the downlink is at most
     half of the request's slack, because a peer that gives up too early wastes the upload.
     """
-    reserve_s = min(max(answer_s, link.mean_down_s), max(0.0, slack_s) / 2)
+    reserve_s = min(max(response_s, link.mean_down_s), max(0.0, slack_s) / 2)
     return due_at_s - link.clock_offset_s - reserve_s
 
 

@@ -62,7 +62,7 @@ class Peer:
     abandoned: dict[int, int] = field(default_factory=dict)
     """Local id -> how often this node has stopped waiting for a request with it.
 
-    Clients may use an id again. So a request carries this count as its `attempt`, and a late answer with an older count is ignored.
+    Clients may use an id again. So a request carries this count as its `attempt`, and a late reply with an older count is ignored.
     """
     breakers: Breakers = field(default_factory=Breakers)
     """The circuit breakers, with which a device avoids a failing tier on this route for a while."""
@@ -123,7 +123,7 @@ class Peer:
                 edge_free_at_s -= estimate.edge_load_s * (attempt.acknowledged_at_s <= up.reported_at_s)
                 cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
                 continue
-            downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
+            downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
             there_at_s = min(estimate.arrives_at_s, at_s)
             if attempt.plan.has_stages[EDGE]:
                 load.num_on_edge += 1
@@ -148,7 +148,7 @@ class Peer:
         left_s = request.due_at_s - at_s - round_trip_s
         estimate = attempt.estimate
         slack_s = left_s - estimate.upstream_s
-        due_at_s = link_estimate.convert_deadline_s(self.connection.estimate, request.due_at_s, estimate.answer_s, slack_s)
+        due_at_s = link_estimate.convert_deadline_s(self.connection.estimate, request.due_at_s, estimate.response_s, slack_s)
         work = Work(
             request_id=extract_request_id(request.request_id),
             client=extract_client(request.request_id),
@@ -184,7 +184,7 @@ class Peer:
     def match_reply(self, reply: Result | Failure, num_bytes: int, at_s: float) -> Attempt | None:
         """Take in a reply's receipt, and return its attempt's credit. Returns the attempt; None if that has ended."""
         if reply.receipt is not None:
-            link_estimate.on_answer(self.connection.estimate, num_bytes, self._on_receipt(reply.receipt, num_bytes, at_s), at_s)
+            link_estimate.on_response(self.connection.estimate, num_bytes, self._on_receipt(reply.receipt, num_bytes, at_s), at_s)
         request_id = make_local_id(reply.client, reply.request_id)
         attempt = self.attempts.get(request_id)
         if attempt is None or attempt.state != "upstream" or reply.attempt != self.abandoned.get(request_id, 0):
@@ -211,7 +211,7 @@ class Peer:
         """Stop waiting for a reply that may still come, and tell the peer."""
         request_id = attempt.request.request_id
         self._note_end(attempt, at_s, has_response=False)
-        link_estimate.on_abandon(self.connection.estimate, attempt.estimate.answer_s, at_s)
+        link_estimate.on_abandon(self.connection.estimate, attempt.estimate.response_s, at_s)
         self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
         if len(self.abandoned) > MAX_ABANDONED:
             del self.abandoned[next(iter(self.abandoned))]

@@ -7,7 +7,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.node_spec import Plan
 from drlctl.runtime.core.request import Request
-from drlctl.runtime.inference.answers import omit_outputs
+from drlctl.runtime.inference.predictions import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images
@@ -16,7 +16,7 @@ from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
-MAX_ANSWER_SIZES = 1024
+MAX_RESPONSE_SIZES = 1024
 """The most response sizes that a node remembers, because clients choose the outputs."""
 
 
@@ -46,10 +46,10 @@ def expect_result_bytes(
     omitted: OmittedOutputs = (),
 ) -> int:
     """Size of a Result message with the outputs of the last exit, or with ten objects."""
-    answer = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
+    response = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
     if wants_objects:
-        answer = [np.zeros((10, 6), np.float32)]
-    return bytes_of(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), pack(omit_outputs(answer, omitted)))
+        response = [np.zeros((10, 6), np.float32)]
+    return bytes_of(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), pack(omit_outputs(response, omitted)))
 
 
 class PayloadSizes:
@@ -86,18 +86,18 @@ class PayloadSizes:
         """Forget the recorded sizes."""
         self._known.clear()
 
-    def estimate_answer_bytes(self, request: Request) -> int:
+    def estimate_response_bytes(self, request: Request) -> int:
         """Expected size of a server's Result.  It is assumed to grow with the input."""
         key = request.hosted.key, request.wants_objects, request.omitted
         if key not in self._answers:
-            if len(self._answers) >= MAX_ANSWER_SIZES:
+            if len(self._answers) >= MAX_RESPONSE_SIZES:
                 self._answers.clear()
             manifest = request.hosted.manifest
             self._answers[key] = expect_result_bytes(manifest, request.wants_objects, self._bytes_of, request.omitted), 1.0
         num_bytes, scale = self._answers[key]
         return round(num_bytes * request.scale / scale)
 
-    def record_answer(self, request: Request, num_bytes: int) -> None:
+    def record_response(self, request: Request, num_bytes: int) -> None:
         """Record the size of a Result for an input of another than the typical size."""
         if request.scale != 1:
             self._answers[request.hosted.key, request.wants_objects, request.omitted] = num_bytes, request.scale

@@ -1,10 +1,10 @@
-"""Cache keys: everything that determines an answer besides the input.
+"""Cache keys: everything that determines a prediction besides the input.
 
-The result cache (results.py) stores an answer under a `Question` and the fingerprint of the input.  `make_question` derives the question
+The result cache (results.py) stores a prediction under a `Question` and the fingerprint of the input.  `make_question` derives the question
 from a request's decision, which says how the model runs and where it is cut between machines.  Cut k is the boundary after k stages of the
 network.  A server gets the tensors of such a cut as its input, and `stage` is that k.
 
-The cuts change the answer only if a lossy codec encodes the tensors there.  So decisions that differ only in lossless cuts share answers.
+The cuts change the prediction only if a lossy codec encodes the tensors there.  So decisions that differ only in lossless cuts share answers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that determines an answer besides the input. Tenants do not share answers."""
+    """Everything that determines a prediction besides the input. Tenants do not share answers."""
 
     tenant: str
     model: str

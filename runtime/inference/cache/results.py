@@ -1,10 +1,10 @@
-"""A cache of answers by input, for equal and similar inputs.
+"""A cache of predictions by input, for equal and similar inputs.
 
     lookup    exact digest  ->  nearest sketch within the distance bound  ->  miss
-    store     computed answers only, so that errors of similar inputs do not spread
-    evict     after the lifetime, for space, for a newer answer, or when invalidated
+    store     computed predictions only, so that errors of similar inputs do not spread
+    evict     after the lifetime, for space, for a newer prediction, or when invalidated
 
-A question is everything besides the input that determines an answer: tenant, model, variant, exit and so on. The `key` of an input has
+A question is everything besides the input that determines a prediction: tenant, model, variant, exit and so on. The `key` of an input has
 its digest, and perhaps a sketch: a string of bits that similar inputs nearly share.
 
 All tenants and models share one budget and one order of use. Each question has its own index, so similar inputs of different questions
@@ -32,7 +32,7 @@ from drlctl.runtime.messages.common import Count, Positive
 ENTRY_OVERHEAD_BYTES = 2048
 """Size of the Python objects of one entry. A test checks it against tracemalloc."""
 TENSOR_OVERHEAD_BYTES = 256
-"""Size of the Python objects of each tensor of an answer."""
+"""Size of the Python objects of each tensor of a prediction."""
 SKETCH_ROOM = 4
 """Largest size of an index, relative to its sketches."""
 
@@ -64,10 +64,10 @@ class CacheConfig(Config, kw_only=True):
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):
-    """An answer from the cache."""
+    """A prediction from the cache."""
 
     tensors: tuple[np.ndarray, ...]
-    """The tensors of the answer, which are read-only."""
+    """The tensors of the prediction, which are read-only."""
     kind: Literal["exact", "similar"]
 
 
@@ -99,14 +99,14 @@ class ResultCache:
         """For each question, the sketches of its entries. A search gives the digest of the nearest."""
 
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
-        """The answer for an equal input, else for the most similar one within the bound, else None."""
+        """The prediction for an equal input, else for the most similar one within the bound, else None."""
         self._expire(at_s)
         hit = self._use_entry((question, key.digest), "exact") or self._find_similar(question, key.sketch)
         self.counters["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
     def store(self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0) -> bool:
-        """Store a computed answer, replacing an older one. False if it is larger than the budget.
+        """Store a computed prediction, replacing an older one. False if it is larger than the budget.
 
         `owner`: the client for which it was computed. Other clients may receive it too.
         """
@@ -130,13 +130,13 @@ class ResultCache:
         return True
 
     def clear(self, owner: int | None = None) -> None:
-        """Remove all answers, or those computed for this client."""
+        """Remove all predictions, or those computed for this client."""
         gone = [place for place, entry in self._by_use.items() if owner in (None, entry.owner)]
         for place in gone:
             self._evict(place, "invalidated")
 
     def _use_entry(self, place: _Place, kind: Literal["exact", "similar"]) -> Hit | None:
-        """The answer at a place, which becomes the most recently used."""
+        """The prediction at a place, which becomes the most recently used."""
         entry = self._by_use.get(place)
         if entry is None:
             return None
@@ -171,10 +171,10 @@ class ResultCache:
 
 
 def count_entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:
-    """Size of an entry in the budget: its answer, key, sketch with the index's capacity, and Python objects."""
+    """Size of an entry in the budget: its prediction, key, sketch with the index's capacity, and Python objects."""
     sketch_bytes = SKETCH_ROOM * len(key.sketch or b"")
-    answer_bytes = sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES for tensor in tensors)
-    return ENTRY_OVERHEAD_BYTES + question.num_bytes + key.num_bytes + sketch_bytes + answer_bytes
+    response_bytes = sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES for tensor in tensors)
+    return ENTRY_OVERHEAD_BYTES + question.num_bytes + key.num_bytes + sketch_bytes + response_bytes
 
 
 def _copy_read_only(tensor: np.ndarray) -> np.ndarray:

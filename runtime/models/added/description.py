@@ -18,7 +18,11 @@ _FITS = {
     "letterbox": "letterbox: the whole image, in the centre",
     "pad": "pad: the whole image, at the top left",
 }
-_ANSWERS = {CLASS: "class: one of several", LABELS: "labels: multi-label classification", TENSORS: "tensors: as the model returns them"}
+_PREDICTION_TYPES = {
+    CLASS: "class: one of several",
+    LABELS: "labels: multi-label classification",
+    TENSORS: "tensors: as the model returns them",
+}
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -88,14 +92,14 @@ def _describe_outputs(manifest: Manifest) -> Iterator[Row]:
     reading = manifest.reading
     read = ", ".join(manifest.output_names[index] for index in reading.outputs)
     source = f", from {read}" if len(reading.outputs) < len(manifest.output_names) else ""
-    yield "answer", "--answer", _ANSWERS.get(manifest.answer, manifest.answer) + source
-    if manifest.answer in (CLASS, LABELS):
+    yield "prediction_type", "--prediction-type", _PREDICTION_TYPES.get(manifest.prediction_type, manifest.prediction_type) + source
+    if manifest.prediction_type in (CLASS, LABELS):
         yield "scores", "--scores", reading.scores
-    if manifest.answer == BOXES:
+    if manifest.prediction_type == BOXES:
         yield "boxes", "--boxes", reading.boxes
         yield "min_confidence", "--min-confidence", f"{reading.min_confidence:g}"
         yield "max_overlap", "--max-overlap", f"{reading.max_overlap:g}"
-    if manifest.answer in (CLASS, LABELS, BOXES):
+    if manifest.prediction_type in (CLASS, LABELS, BOXES):
         names = manifest.classes
         more = f" ... ({len(names)} classes)" if len(names) > SHOWN_CLASSES else ""
         yield "classes", "--classes", " | ".join(names[:SHOWN_CLASSES]) + more or "their numbers"

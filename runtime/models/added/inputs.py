@@ -134,7 +134,7 @@ def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size:
 
 def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
     """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's images are cropped."""
-    if known.answer == BOXES:
+    if known.prediction_type == BOXES:
         family = _FAMILIES.get(known.boxes or "", Settings())
     else:
         family = Settings()
@@ -144,7 +144,7 @@ def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
     elif channels == 3 and known.scale in (None, IMAGENET.scale):
         usual = IMAGENET
     order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
-    fit = "crop" if known.answer in (CLASS, LABELS, "embedding") else "stretch"
+    fit = "crop" if known.prediction_type in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
     values = replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
     return [Source(ASSUMED, family), Source(ASSUMED, values)]  # so the habits of a detector's family win over the general defaults

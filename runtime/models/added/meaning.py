@@ -4,7 +4,7 @@ An output stays a plain tensor unless a setting, the graph or one of these assum
 
     a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is an image
     binary    the only output is one number, and it comes from a sigmoid, or the data have labels, or two classes are named
-    boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
+    boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --prediction-type boxes is given, and only one layout has their shapes
     logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
 
 A `Source` is some settings with a label of their origin, which the user sees.  `merge` takes each setting from the first source with it.
@@ -55,36 +55,38 @@ def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> 
     """
     known, _ = merge([given, *published])
     kind = _infer_kind(given.settings, known, seen)
-    answer = kind.settings.answer or known.answer
-    if answer not in KINDS:
-        raise InvalidConfig(describe_unknown_name("kind of answer", str(answer), sorted(KINDS)))
+    prediction_type = kind.settings.prediction_type or known.prediction_type
+    if prediction_type not in KINDS:
+        raise InvalidConfig(describe_unknown_name("kind of prediction", str(prediction_type), sorted(KINDS)))
     sources = [given, kind, *published]
-    if answer in (CLASS, LABELS):
+    if prediction_type in (CLASS, LABELS):
         return _interpret_scores(sources, seen)
-    if answer == BOXES:
+    if prediction_type == BOXES:
         return _interpret_boxes(sources, seen)
     names = known.output.split(",") if known.output else list(seen.outputs)
     reading = Reading(outputs=tuple(_find_index(name, seen) for name in names))
-    KINDS[str(answer)].summarise([seen.outputs[name] for name in names])  # only as a check: it raises if the outputs do not fit
+    KINDS[str(prediction_type)].summarise([seen.outputs[name] for name in names])  # only as a check: it raises if the outputs do not fit
     return sources, reading
 
 
 def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
-    """Infer the kind of the answer.  The result has no settings if another source already gives the kind.
+    """Infer the kind of the prediction.  The result has no settings if another source already gives the kind.
 
     `given`: the user's options.  `known`: these options merged with the published settings.  The first rule that applies decides.
     """
-    plain_tensors = Source(UNKNOWN, Settings(answer=TENSORS))
-    if given.boxes and not given.answer:
-        return Source(OPTION, Settings(answer=BOXES))
+    plain_tensors = Source(UNKNOWN, Settings(prediction_type=TENSORS))
+    if given.boxes and not given.prediction_type:
+        return Source(OPTION, Settings(prediction_type=BOXES))
     if seen.has_labels:
-        if given.answer not in (None, CLASS):
-            raise InvalidConfig(f"--data has one class for each example, but the answer is {given.answer}; give the data with --unlabelled")
-        return Source("the labels of --data", Settings() if known.answer == CLASS else Settings(answer=CLASS))
-    if known.answer:
+        if given.prediction_type not in (None, CLASS):
+            raise InvalidConfig(
+                f"--data has one class for each example, but the prediction is {given.prediction_type}; give the data with --unlabelled"
+            )
+        return Source("the labels of --data", Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS))
+    if known.prediction_type:
         return Source(ASSUMED, Settings())
     if seen.size and _find_layout_by_name(seen):
-        return Source(ASSUMED, Settings(answer=BOXES))
+        return Source(ASSUMED, Settings(prediction_type=BOXES))
     if "SVMClassifier" in seen.last_operators.values():  # its label need not be the class with the highest score
         return plain_tensors
     name = _find_scores_name(known, seen)
@@ -94,18 +96,18 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     last = seen.last_operators.get(name, "")
     if seen.outputs[name].size == 1:  # a binary classifier, a single label, or any other number
         if len(known.classes or ()) == 2 or (last == "Sigmoid" and not known.classes):
-            return Source(ASSUMED, Settings(answer=CLASS))
+            return Source(ASSUMED, Settings(prediction_type=CLASS))
         if last != "Sigmoid":
             return plain_tensors
     if last in _NORMALISING or last.endswith("Classifier"):
-        return Source(GRAPH, Settings(answer=CLASS))
+        return Source(GRAPH, Settings(prediction_type=CLASS))
     if last == "Sigmoid":  # independent scores, of which several can be high
         if known.classes:
-            return Source(ASSUMED, Settings(answer=LABELS))
+            return Source(ASSUMED, Settings(prediction_type=LABELS))
         return plain_tensors
     is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
     if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
-        return Source(ASSUMED, Settings(answer=CLASS))
+        return Source(ASSUMED, Settings(prediction_type=CLASS))
     return plain_tensors
 
 
@@ -136,10 +138,10 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
         raise InvalidModel(
             f"a classifier must return one tensor of logits or probabilities [1, C], got {_format_shapes(seen)};"
             " name it with --output, or give"
-            " --exits if they are exits; for another kind of network, give --answer tensors and data without labels"
+            " --exits if they are exits; for another kind of network, give --prediction-type tensors and data without labels"
         )
     scores = seen.outputs[name]
-    is_binary = scores.size == 1 and known.answer == CLASS
+    is_binary = scores.size == 1 and known.prediction_type == CLASS
     if known.classes and len(known.classes) != (2 if is_binary else scores.size):
         raise InvalidModel(
             f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes,"
@@ -160,13 +162,13 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
 
 def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     if seen.size is None:
-        raise InvalidModel("boxes need a network for images; give images as data, or --answer tensors")
+        raise InvalidModel("boxes need a network for images; give images as data, or --prediction-type tensors")
     known, _ = merge(sources)
     name = known.boxes or _find_layout_by_name(seen) or _find_layout_by_shape(seen, seen.size)
     if name not in LAYOUTS:
         layouts = "; ".join(f"{name}: {layout.shapes}" for name, layout in LAYOUTS.items())
         raise InvalidModel(
-            f"name the layout of a detector's answer with --boxes, got {name!r} and {_format_shapes(seen)}. Layouts are {layouts}"
+            f"name the layout of a detector's prediction with --boxes, got {name!r} and {_format_shapes(seen)}. Layouts are {layouts}"
         )
     layout = LAYOUTS[name]
     default = Reading()
@@ -223,7 +225,7 @@ def _find_layout_by_shape(seen: TrialRun, size: Size) -> str | None:
 
 
 def _make_reading(settings: Settings, outputs: Sequence[int]) -> Reading:
-    if settings.answer == BOXES:
+    if settings.prediction_type == BOXES:
         names = ["boxes", "min_confidence", "max_overlap"]
     else:
         names = ["scores"]

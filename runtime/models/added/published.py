@@ -276,12 +276,12 @@ _BOXES = {
     **dict.fromkeys(("conditional_detr", "d_fine", "deformable_detr", "rt_detr", "rt_detr_v2"), "rt-detr"),
 }
 """Type of a detector -> layout of its boxes.  Source: `post_process_object_detection` of its processor, whose threshold is 0.5."""
-_ANSWERS = {
+_PREDICTION_TYPES = {
     **dict.fromkeys(("AudioClassification", "ImageClassification", "ImageClassificationWithTeacher", "SequenceClassification"), "class"),
     **dict.fromkeys(("CTC", "TokenClassification"), "sequence"),
     "SemanticSegmentation": "map",
 }
-"""The end of a class's name, after "For" -> the kind of its answer."""
+"""The end of a class's name, after "For" -> the kind of its prediction."""
 
 
 def _infer_meaning(config: _Transformers) -> Settings:
@@ -290,13 +290,15 @@ def _infer_meaning(config: _Transformers) -> Settings:
         return Settings(classes=classes)
     task = config.architectures[0].rpartition("For")[2]
     if task == "ObjectDetection" and config.model_type in _BOXES:
-        return Settings(answer="boxes", boxes=_BOXES[config.model_type], classes=classes, min_confidence=0.5, max_overlap=1.0)
-    answer = _ANSWERS.get(task)
-    if answer == "class" and config.problem_type == "multi_label_classification":
-        answer = "labels"
-    elif answer is None or config.problem_type == "regression" or len(config.id2label) == 1:  # one output may be a score of any kind
-        return Settings(answer="tensors")
-    return Settings(answer=answer, output="logits", scores="logits", classes=classes)
+        return Settings(prediction_type="boxes", boxes=_BOXES[config.model_type], classes=classes, min_confidence=0.5, max_overlap=1.0)
+    prediction_type = _PREDICTION_TYPES.get(task)
+    if prediction_type == "class" and config.problem_type == "multi_label_classification":
+        prediction_type = "labels"
+    elif (
+        prediction_type is None or config.problem_type == "regression" or len(config.id2label) == 1
+    ):  # one output may be a score of any kind
+        return Settings(prediction_type="tensors")
+    return Settings(prediction_type=prediction_type, output="logits", scores="logits", classes=classes)
 
 
 # ----------------------------------------------------------------
@@ -319,7 +321,7 @@ def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
     if mode not in known_modes or steps[2:] not in ([], ["Normalize"]) or not config.get("include_prompt", True):
         raise InvalidModel(
             f"drlctl pools all tokens in one mode and normalises, but {folder / MODULES} has the steps {steps} with {config}; export the"
-            " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --answer tensors"
+            " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --prediction-type tensors"
         )
     return mode, *steps[2:]
 
@@ -402,9 +404,11 @@ def _read_timm(config: _Timm) -> list[Source]:
         resize = math.floor(min(size) / given.crop_pct)
         geometry = Source(CONFIG if exact else ASSUMED, Settings(size=size, fit="crop", resize=resize, rounding="even"))
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
-    rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, answer="tensors")
+    rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, prediction_type="tensors")
     if config.num_classes > 1:
-        rest = replace(rest, answer="class", scores="logits", classes=_order_names(config.label_names) or _find_imagenet_names(config))
+        rest = replace(
+            rest, prediction_type="class", scores="logits", classes=_order_names(config.label_names) or _find_imagenet_names(config)
+        )
     return [geometry, Source(CONFIG, rest)]
 
 
@@ -486,15 +490,15 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
             fit = Settings(fit="crop", resize=size[0], rounding="even")
         else:
             fit = Settings(fit="stretch")
-        settings = replace(settings, interpolation="bilinear", answer="class", scores="probabilities", classes=classes)
+        settings = replace(settings, interpolation="bilinear", prediction_type="class", scores="probabilities", classes=classes)
         return [Source(METADATA, fit), Source(METADATA, settings)]
-    settings = replace(settings, interpolation="opencv", answer="tensors")
+    settings = replace(settings, interpolation="opencv", prediction_type="tensors")
     if re.search("rt-?detr", metadata.get("head", "") + metadata.get("description", ""), re.IGNORECASE):
         return [Source(METADATA, replace(settings, fit="stretch"))]
     settings = replace(settings, fit="letterbox", padding=114)
     if metadata["task"] == "detect":
         has_no_duplicates = read_entry("end2end", bool, "False") or read_entry("args", dict[str, Any], "{}").get("nms")
-        settings = replace(settings, answer="boxes", classes=classes, min_confidence=0.25)
+        settings = replace(settings, prediction_type="boxes", classes=classes, min_confidence=0.25)
         if has_no_duplicates:
             settings = replace(settings, boxes="rows", max_overlap=1.0)
         else:

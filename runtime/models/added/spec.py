@@ -76,7 +76,7 @@ RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
 HUB_FACTORY = f"{hub.__name__}:network"
 MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
 """int8 is built for so many convolutions, or matrix products with so many weights.  Smaller ones gain less than the conversions cost."""
-_MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
+_MEANING = ("prediction_type", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
 """The settings that say what the outputs mean."""
 
 
@@ -144,7 +144,7 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
         adapted = adapt_preprocessing(merge(network.published)[0], settings)
         settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assume_preprocessing(settings, channels)])
         spec = replace(spec, images=make_image_spec(settings, spec.own_inputs[0], channels))
-    spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
+    spec = replace(spec, prediction_type=settings.prediction_type, classes=settings.classes or (), origins=origins)
     _check_all_used(spec, named or options)
     if options.variants:
         return spec
@@ -162,9 +162,9 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
         "--fit letterbox or pad": (("padding",), images.fit in ("letterbox", "pad")),
         "colour images": (("colours",), spec.input.shape[1:2] == (3,)),
         "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
-        "--answer class or labels": (("scores",), spec.answer in (CLASS, LABELS)),
-        "an answer with classes": (("classes",), spec.answer not in ("embedding", TENSORS)),
-        "--answer boxes": (("boxes", "min_confidence", "max_overlap"), spec.answer == BOXES),
+        "--prediction-type class or labels": (("scores",), spec.prediction_type in (CLASS, LABELS)),
+        "a prediction with classes": (("classes",), spec.prediction_type not in ("embedding", TENSORS)),
+        "--prediction-type boxes": (("boxes", "min_confidence", "max_overlap"), spec.prediction_type == BOXES),
     }
     for need, (names, is_met) in needs.items():
         for name in names:
@@ -194,7 +194,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if options.weights:
             raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
         model = onnx_file.read_graph(path)
-        if options.settings.boxes or options.settings.answer == BOXES:
+        if options.settings.boxes or options.settings.prediction_type == BOXES:
             onnx_file.fix_size_input(model)
         outputs = [value.name for value in model.graph.output]
         ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
@@ -215,8 +215,8 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
 
 
 def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
-    """The maker's pooling, unless the user wants another answer than an embedding."""
-    if options.settings.answer in (None, "embedding"):
+    """The maker's pooling, unless the user wants another prediction than an embedding."""
+    if options.settings.prediction_type in (None, "embedding"):
         return read_pooling(folder, STEPS)
     return ()
 
@@ -427,8 +427,8 @@ def _add_meaning(
     warnings: tuple[str, ...] = ()
     if EMBEDDING in trial_run.outputs and not spec.has_labels:
         # An embedding has no classes, so this source takes the place of the data file's.
-        implied = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
-    elif hub.TOKENS in trial_run.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
+        implied = Source("its maker", Settings(prediction_type="embedding", output=EMBEDDING))
+    elif hub.TOKENS in trial_run.outputs and spec.input.dtype == "int64" and given.settings.prediction_type != TENSORS:
         warnings = (
             "no output is a sentence embedding, because the model comes without modules.json, which declares the pooling;"
             " add it from the repository of its maker",
@@ -444,8 +444,8 @@ def _add_meaning(
         sources, reading = find_meaning(given, [implied, *others], trial_run)
         warnings = (f"what {described[0]} says about the outputs is not used, because {exc}",)
     sources = [*of_inputs, *_infer_folder_classes(spec, data, sources, trial_run, reading), *sources]
-    if spec.has_exits and merge(sources)[0].answer != CLASS:
-        raise InvalidModel("exits must return classes; give --answer class, or leave out --exits")
+    if spec.has_exits and merge(sources)[0].prediction_type != CLASS:
+        raise InvalidModel("exits must return classes; give --prediction-type class, or leave out --exits")
     return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
 
 
@@ -507,7 +507,7 @@ def _are_names(classes: Sequence[str] | None) -> bool:
 
 def _add_resolutions(spec: ModelSpec) -> ModelSpec:
     """The specification with lower resolutions of its last variant, if it has images to test them on."""
-    if spec.images is None or spec.dataset is None or not spec.is_untouched or spec.answer == TENSORS:
+    if spec.images is None or spec.dataset is None or not spec.is_untouched or spec.prediction_type == TENSORS:
         return spec
     sides = dict.fromkeys(SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS)
     return replace(spec, variants=(*spec.variants, *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP)))

@@ -11,7 +11,7 @@ from torch import nn
 
 from drlctl.runtime.artifacts.text_input import TOKEN_INPUTS
 from drlctl.runtime.models.graph.onnx_file import find_last_operators
-from drlctl.runtime.models.graph.pooling import pool_answers
+from drlctl.runtime.models.graph.pooling import pool_predictions
 from drlctl.runtime.models.learn.export import export_graph, wrap_torch_module
 from drlctl.runtime.models.learn.trained_network import make_own_network
 from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -28,7 +28,7 @@ def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str,
     Only the exported graph shows whether such a number is a probability.  Several scores show that by their sum.
     """
     network = make_own_network(spec)
-    outputs = pool_answers(wrap_torch_module(network), spec.pooling, list(spec.inputs))(inputs)
+    outputs = pool_predictions(wrap_torch_module(network), spec.pooling, list(spec.inputs))(inputs)
     if all(tensor.size != 1 for tensor in outputs.values()):
         return outputs, {}
     model = export_graph(network, list(map(torch.tensor, inputs)), keeps_names=False)

@@ -66,7 +66,7 @@ def adapt_other_model(other: OtherModel, manifest: Manifest, examples: Examples)
         raise InvalidModel("its outputs have another layout")
     model = simplified(replace_maps(read_graph(Path(other.graph))))
     if other.reading.scores != manifest.reading.scores:
-        if manifest.answer != CLASS or manifest.reading.is_binary:
+        if manifest.prediction_type != CLASS or manifest.reading.is_binary:
             raise InvalidModel(f"it returns {other.reading.scores}, but the full model {manifest.reading.scores}")
         scores = model.graph.output[manifest.reading.outputs[0]]
         scores.name = append_node(model, "Softmax" if other.reading.scores == LOGITS else "Log", scores.name)
@@ -86,7 +86,7 @@ def _choose_preprocessing(own: VariantInput, manifest: Manifest) -> VariantInput
             raise InvalidModel(f"its input {got} is not of the same kind as the full model's {expected}")
         return None
     height, width = own.input.shape[2:]
-    if manifest.answer not in (BOXES, "map", TENSORS):
+    if manifest.prediction_type not in (BOXES, "map", TENSORS):
         return own
     # Positions are mapped back with the full model's frame, so both must show the same part of the image.
     if height * manifest.frame.width != width * manifest.frame.height:
@@ -103,7 +103,7 @@ def _prepare_example(manifest: Manifest, preprocessing: VariantInput | None, exa
 def _restore_coordinates(model: onnx.ModelProto, manifest: Manifest, preprocessing: VariantInput) -> None:
     """Scale a detector's boxes to the full model's input, and add empty candidates until there are as many."""
     layout = manifest.reading.boxes
-    if preprocessing.input == manifest.input or manifest.answer not in (BOXES, TENSORS) or layout in RELATIVE_LAYOUTS:
+    if preprocessing.input == manifest.input or manifest.prediction_type not in (BOXES, TENSORS) or layout in RELATIVE_LAYOUTS:
         return
     if layout not in COORDINATE_AXES:
         raise InvalidModel("its outputs may have coordinates that cannot be scaled")

@@ -16,7 +16,7 @@ from drlctl.runtime.models.graph.untouched import Untouched, wrap_onnx_model
 
 
 def check_lengths(model: onnx.ModelProto, module: Untouched, example: Tensors) -> None:
-    """Raise InvalidModel unless graph and module give the same answer, or both fail, for other lengths than the example's [1, T].
+    """Raise InvalidModel unless graph and module give the same prediction, or both fail, for other lengths than the example's [1, T].
 
     These are the shortest, some near T, and the first behind each limit below 10,000 that the exporter has noted, as in `VR[2, 512]`.
     """

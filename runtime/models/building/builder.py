@@ -1,8 +1,8 @@
 """Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and measure them.
 
-The untouched model is the network before any cut or conversion, and its answers are the reference.
+The untouched model is the network before any cut or conversion, and its predictions are the reference.
 from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
-    1. Cut the graph, and write it as the exact variant.  Cuts that change an answer are dropped (checked_variants.py).
+    1. Cut the graph, and write it as the exact variant.  Cuts that change a prediction are dropped (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
     3. Write the lossy variants, each with its own exits: int8, lower resolutions, and other models.
     4. Measure times, accuracies, and the agreement with the full model (measure.py).
@@ -47,7 +47,7 @@ from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
 from drlctl.runtime.models.building.measure import measure
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.graph import onnx_file
-from drlctl.runtime.models.graph.backbone import mark_as_one_answer
+from drlctl.runtime.models.graph.backbone import mark_as_one_prediction
 from drlctl.runtime.models.graph.cut_points import spread
 from drlctl.runtime.models.graph.masks import RANDOM
 from drlctl.runtime.models.graph.match_stages import stage_like
@@ -116,7 +116,7 @@ def write_model(
     if graph is not None:  # else the model is offloaded as a whole
         if exits := plan_ordered_exits(spec, graph, splits["train"]):
             variants.replace_exact(exits.fitter.add_exits(graph, exits.cuts), graph)
-        elif spec.is_untouched and spec.dataset is not None and manifest.answer == CLASS and not spec.has_exits:
+        elif spec.is_untouched and spec.dataset is not None and manifest.prediction_type == CLASS and not spec.has_exits:
             progress("fitting early exits", 0.1)
             if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
                 exits, splits = found
@@ -198,15 +198,17 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
     outputs = original.answer(splits["train"].inputs(0))
     scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
     # Unless the specification has the kind, a network is a classifier if all its outputs are [1, C].
-    answer = spec.answer or (CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
-    if spec.own_inputs and answer in (CLASS, LABELS):
+    prediction_type = spec.prediction_type or (
+        CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS
+    )
+    if spec.own_inputs and prediction_type in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
     takes_images = spec.images is not None or (not spec.own_inputs and is_image(spec.input.shape, spec.input.dtype))
     return Manifest(
         model=spec.name,
         classes=classes or spec.classes,
-        answer=answer,
+        prediction_type=prediction_type,
         reading=spec.reading,
         num_stages=0,
         exit_ends=(),
@@ -244,7 +246,7 @@ def _prepare_variants(spec: ModelSpec, original: Original, manifest: Manifest, e
     """An empty set of variants, with the cases that will check them.  Raises InvalidModel for a network with a hidden state."""
     model = original.forms[DENSE].model
     cases = _make_cases(spec, original, examples)
-    # No cases: one input gave two answers.  Without a random operator in the graph, the PyTorch module must have a state.
+    # No cases: one input gave two predictions.  Without a random operator in the graph, the PyTorch module must have a state.
     if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
         raise InvalidModel(
             f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
@@ -356,12 +358,12 @@ def _format_reason(exc: Exception) -> str:
 
 
 def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
-    """Requests with the untouched model's answers; none if it answers the same request differently."""
+    """Requests with the untouched model's predictions; none if it answers the same request differently."""
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
-    answers = [original.answer(inputs) for inputs in requests]
-    if measure_deviation(original.answer(requests[0]), answers[0]).relative > TOLERANCE:
+    predictions = [original.answer(inputs) for inputs in requests]
+    if measure_deviation(original.answer(requests[0]), predictions[0]).relative > TOLERANCE:
         return []
-    cases = [Case(inputs, outputs) for inputs, outputs in zip(requests, answers, strict=True)]
+    cases = [Case(inputs, outputs) for inputs, outputs in zip(requests, predictions, strict=True)]
     if spec.is_untouched:
         return [*cases, *_make_doubled_cases(spec, original, requests[0])]
     return cases
@@ -405,5 +407,5 @@ def prepare_graph(
     shaped = onnx_file.record_shapes(simple, inputs)
     del shaped.graph.metadata_props[:]
     if not spec.has_exits:
-        mark_as_one_answer(shaped.graph)
+        mark_as_one_prediction(shaped.graph)
     return shaped, list(simple.graph.input)

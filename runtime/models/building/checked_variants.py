@@ -3,7 +3,7 @@
 A variant is one version of the model's graph: the exact one, or a lossy one such as int8.  A cut is a place where one node can hand the
 computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
 
-builder.py calls `add_exact` first, which drops the cuts that change the answer, or `add_whole` for a graph that cannot be cut.
+builder.py calls `add_exact` first, which drops the cuts that change the prediction, or `add_whole` for a graph that cannot be cut.
 Then it calls `add_lossy`, `add_resolution` or `add_other_model` for each further variant, and `remove` for one that fails.
 """
 
@@ -50,7 +50,7 @@ class CheckedVariants:
     inputs: tuple[TensorSpec, ...]
     """The tensors of a typical request."""
     cases: Sequence[Case]
-    """The requests and expected answers that variants are compared with; empty if the model's answers are random."""
+    """The requests and expected predictions that variants are compared with; empty if the model's predictions are random."""
     tolerance: float
     """Largest relative difference of the exact variant."""
     written: dict[str, WrittenVariant] = field(default_factory=dict)
@@ -58,7 +58,7 @@ class CheckedVariants:
     """Notes for the user on the cuts, exits, variants or batching that the model has or lacks, and why."""
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
-        """Write the exact variant, and return its graph without the cuts that change the answer.
+        """Write the exact variant, and return its graph without the cuts that change the prediction.
 
         Raises InvalidModel if it differs also without cuts, or if no cut remains.
         """
@@ -86,7 +86,7 @@ class CheckedVariants:
             raise
 
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
-        """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
+        """Write the exact variant as one stage.  `outputs`: a typical prediction.  Raises InvalidModel if it differs."""
         specs = tuple(map(make_tensor_spec, outputs))
         written = write_whole(model, self.inputs, specs, self.directory, EXACT, may_batch=bool(self.cases))
         self._require_faithful(self._check(EXACT, written)[UNCUT])

@@ -1,8 +1,8 @@
-"""Checks that cutting a model between machines does not change its answers.
+"""Checks that cutting a model between machines does not change its predictions.
 
-The untouched model is the network before any cut or conversion, and a `Case` has its answer to one request.  Cut k is the boundary after k
+The untouched model is the network before any cut or conversion, and a `Case` has its prediction to one request.  Cut k is the boundary after k
 stages of the built model.  `compare` runs each case as nodes would: without a cut, in two pieces at every cut, and in three at pairs of
-cuts.  It returns the largest difference from the expected answer for each cut.  checked_variants.py decides which cuts to keep.
+cuts.  It returns the largest difference from the expected prediction for each cut.  checked_variants.py decides which cuts to keep.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ UNCUT = 0
 
 
 class Case(NamedTuple):
-    """The tensors of a request, and the untouched model's answer."""
+    """The tensors of a request, and the untouched model's prediction."""
 
     inputs: Tensors
     outputs: Tensors
-    """One answer; or one tensor for each exit, if the untouched model has exits."""
+    """One prediction; or one tensor for each exit, if the untouched model has exits."""
 
     def group_by_exit(self, num_exits: int) -> dict[int, Tensors]:
         """Exit -> its outputs.  Exits that were added to the graph have none."""
@@ -37,7 +37,7 @@ class Case(NamedTuple):
 
 
 def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Deviation]:
-    """Cut, or UNCUT -> the largest difference of the answers that pass it.  Only the first case also passes pairs of cuts."""
+    """Cut, or UNCUT -> the largest difference of the predictions that pass it.  Only the first case also passes pairs of cuts."""
     found: dict[int, list[Deviation]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
     for number, case in enumerate(cases):
         for exit, expected in case.group_by_exit(len(engine.manifest.exit_ends)).items():
@@ -49,9 +49,9 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
 def _compare_routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
 ) -> Iterator[tuple[int, Deviation]]:
-    """For each way to split the path to an exit: its last cut, and the difference of its answer.
+    """For each way to split the path to an exit: its last cut, and the difference of its prediction.
 
-    A pair of cuts is left out if its first cut alone changes the answer.
+    A pair of cuts is left out if its first cut alone changes the prediction.
     """
     end = engine.manifest.exit_ends[exit]
     info = engine.manifest.variants[variant]

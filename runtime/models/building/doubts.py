@@ -1,4 +1,4 @@
-"""Signs in a classifier's answers that its settings are wrong."""
+"""Signs in a classifier's predictions that its settings are wrong."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def list_doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | Non
     if assumes_logits and scores.size >= MIN_SCORES and 0 <= scores.min() < scores.max() <= 1:
         found.append(
             "all scores lie between 0 and 1, but are read as logits; if they are probabilities, give --scores probabilities, and"
-            " --answer labels for a multi-label model"
+            " --prediction-type labels for a multi-label model"
         )
     if labels is not None and len(set(labels.tolist())) > 1:
         found += _diagnose_accuracy(manifest, manifest.reading.expand_scores(scores).argmax(axis=1), labels)

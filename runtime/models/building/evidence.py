@@ -28,7 +28,7 @@ from drlctl.runtime.inference.calibration import MIN_MARGIN, compute_checks, rea
 from drlctl.runtime.inference.deviation import Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import KINDS, make_answer_kind
+from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.transport.codecs import is_for_images
@@ -65,7 +65,7 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     """Run each exit of each variant once.  Without a label, a prediction is right if it agrees with the full model's."""
     manifest = engine.manifest
     reading = manifest.reading
-    kind = make_answer_kind(manifest)
+    kind = make_prediction_kind(manifest)
     outputs = {}
     for variant in manifest.variants:
         inputs = examples.get_sent_inputs(index)
@@ -77,22 +77,22 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     label = examples.labels[index] if examples.has_labels else summary
 
     def agrees(found: Tensors) -> float:
-        if manifest.answer == TENSORS and 1 - measure_deviation(found, exact).relative < kind.right_from:
+        if manifest.prediction_type == TENSORS and 1 - measure_deviation(found, exact).relative < kind.right_from:
             return 0.0  # a summary has only some of the values
         return kind.measure_agreement(found, summary)
 
     def read_scores(found: Tensors) -> np.ndarray:
-        return found[reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else np.empty(0)
+        return found[reading.outputs[0]].reshape(-1) if manifest.prediction_type == CLASS else np.empty(0)
 
     def compute_entropy(found: Tensors) -> float:
-        return float(compute_normalised_entropy(reading.to_logits(read_scores(found)))) if manifest.answer == CLASS else 0.0
+        return float(compute_normalised_entropy(reading.to_logits(read_scores(found)))) if manifest.prediction_type == CLASS else 0.0
 
     def check(found: Tensors) -> float:
         if not (np.isfinite(read_scores(found)).all() and np.isfinite(read_scores(exact)).all()):
             return -MIN_MARGIN
         return float(compute_checks(read_logits(reading, read_scores(found)), read_logits(reading, read_scores(exact))))
 
-    is_classifier = manifest.answer == CLASS and reading.expand_scores(read_scores(exact)).size > 1
+    is_classifier = manifest.prediction_type == CLASS and reading.expand_scores(read_scores(exact)).size > 1
     return GradedExample(
         examples.select_rows(slice(index, index + 1)),
         summary,
@@ -153,7 +153,7 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
     def measure_change(index: int) -> float:
         example = examples.select_rows(slice(index, index + 1))
         exact = engine.run(manifest.full_variant, *manifest.whole_segment, example.inputs(0))
-        return 1 - _try_codec(engine, manifest.full_variant, codec, (example, make_answer_kind(manifest).summarise(exact)))[0]
+        return 1 - _try_codec(engine, manifest.full_variant, codec, (example, make_prediction_kind(manifest).summarise(exact)))[0]
 
     changed = map_in_threads(measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist())
     return (sum(changed) + 1) / (len(changed) + 2)
@@ -161,7 +161,7 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
 
 def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.ndarray:
     """bool [N]: the exact predictions that a blind variant would make too."""
-    kind = KINDS[manifest.answer]
+    kind = KINDS[manifest.prediction_type]
     is_background = np.array([summary.ndim > 0 and not summary.any() for summary in summaries])
     for index in sample_indices(len(summaries), MIN_EXAMPLES):  # a prediction that most examples share is among these
         is_same = np.array([kind.compare(summaries[index], other) >= kind.right_from for other in summaries])
@@ -201,4 +201,4 @@ def _try_codec(engine: Engine, variant: str, codec: str, case: tuple[Examples, n
     except InvalidInput:
         return 0.0, 1.0
     sent_share = count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in plain))
-    return make_answer_kind(manifest).measure_agreement(outputs, summary), sent_share
+    return make_prediction_kind(manifest).measure_agreement(outputs, summary), sent_share

@@ -30,7 +30,7 @@ def renumber_labels(splits: Mapping[str, Examples], old: Sequence[str], new: Seq
 
 
 def label_by_network(logits: Callable[[list[np.ndarray]], np.ndarray], splits: Mapping[str, Examples]) -> dict[str, Examples]:
-    """The examples with a network's answers as labels.  `logits`: the inputs of one request -> float32 [1, num_classes]."""
+    """The examples with a network's predictions as labels.  `logits`: the inputs of one request -> float32 [1, num_classes]."""
 
     def predict_labels(part: Examples) -> np.ndarray:
         return np.array([logits(part.inputs(index)).argmax() for index in range(len(part.labels))], dtype=np.int64)

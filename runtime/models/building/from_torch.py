@@ -25,7 +25,7 @@ from drlctl.runtime.models.building.fitted_labels import AGREEMENT, label_by_net
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
 from drlctl.runtime.models.graph.onnx_file import read_tensor_type
-from drlctl.runtime.models.graph.pooling import append_pooling, pool_answers
+from drlctl.runtime.models.graph.pooling import append_pooling, pool_predictions
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.export import export_graph, wrap_torch_module
 from drlctl.runtime.models.learn.network_variants import check_forms, make_forms
@@ -63,7 +63,7 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
         else:
             networks = {DENSE: make_untrained_network(spec, len(classes), inputs)}
         progress("exporting", training_share)
-        untouched = pool_answers(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
+        untouched = pool_predictions(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
         forms = {}
         if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
             # Texts differ in length, so try an export for any length first.  If that fails, the export below fixes the length.

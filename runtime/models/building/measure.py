@@ -1,8 +1,8 @@
 """Measurements of a built model: times, accuracies, agreement with the full model, and the thresholds of early exits.
 
 A build calls `measure` when the model's files are written.  It runs each variant, such as fp32 or int8, and completes the manifest.
-A network is a chain of stages, and an exit is a place where a head can compute an answer.  The times of the stages and heads on this host
-become the reference times, against which other hosts state their speed.  A request leaves at an early exit if the entropy of the answer
+A network is a chain of stages, and an exit is a place where a head can compute a prediction.  The times of the stages and heads on this host
+become the reference times, against which other hosts state their speed.  A request leaves at an early exit if the entropy of the prediction
 there is below the exit's threshold.  `SPLITS[0]` is the validation split, which gives the thresholds and the inputs that are timed.
 """
 
@@ -65,7 +65,7 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress, 
     save_examples(directory, examples | labelled, {split: found.get(split, {}) for split in examples})
     progress("timing", 0.8)
     manifest = _add_measurements(engine, examples, found, with_thresholds=not has_fitted_exits)
-    if graded and manifest.origins and manifest.answer == CLASS:
+    if graded and manifest.origins and manifest.prediction_type == CLASS:
         labels = None if labelled else examples["test"].labels
         doubts = list_doubts(manifest, np.stack([row.scores for row in graded["test"]]), labels)
         manifest = replace(manifest, warnings=(*manifest.warnings, *doubts))
@@ -82,7 +82,7 @@ def _add_measurements(
 ) -> Manifest:
     """The engine's manifest with times, accuracies, checks and exit thresholds.  `found`: the results by split and variant."""
     references = _measure_reference_times(engine, examples[SPLITS[0]].inputs(0))
-    has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
+    has_entropies = engine.manifest.prediction_type == CLASS and SPLITS[0] in found
     variants = {}
     for name, info in engine.manifest.variants.items():
         measured = replace(

@@ -1,6 +1,6 @@
 """Writes the ONNX files of one variant of a model, such as fp32 or int8, into the model's folder.
 
-The graph is cut into stages.  A segment is the stages [start, stop), perhaps with the head that computes an exit's answer.  A node may have
+The graph is cut into stages.  A segment is the stages [start, stop), perhaps with the head that computes an exit's prediction.  A node may have
 to run any segment, so `write_segments` writes a file for each, and one shared file with the large weights.  `write_whole` is for a graph
 that cannot be cut.  Both return the variant's entry for the manifest, with times of 0 that measure.py replaces later.
 """

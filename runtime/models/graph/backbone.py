@@ -19,8 +19,8 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.basics import list_reads
 from drlctl.runtime.models.graph.masks import RANDOM, find_recomputed_masks
 
-ANSWER_KEY = "drlctl.answer"
-"""Key of a graph's metadata that marks its outputs as one answer, such as the entries of a dictionary."""
+PREDICTION_KEY = "drlctl.answer"
+"""Key of a graph's metadata that marks its outputs as one prediction, such as the entries of a dictionary."""
 
 
 class Backbone(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,23 +71,23 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
     )
 
 
-def mark_as_one_answer(graph: onnx.GraphProto) -> None:
-    """Mark a graph's outputs as the parts of one answer, so that they are not taken for exits."""
-    graph.metadata_props.add(key=ANSWER_KEY, value="tensors")
+def mark_as_one_prediction(graph: onnx.GraphProto) -> None:
+    """Mark a graph's outputs as the parts of one prediction, so that they are not taken for exits."""
+    graph.metadata_props.add(key=PREDICTION_KEY, value="tensors")
 
 
 def find_exit_outputs(graph: onnx.GraphProto) -> tuple[tuple[str, ...], ...]:
     """The outputs of each exit, shallowest first.
 
     Several outputs are the logits of one exit each if they have equal shapes and branch off at different depths.  Otherwise they are
-    one answer of several tensors, such as classes and boxes, and so are the entries of a dictionary.
+    one prediction of several tensors, such as classes and boxes, and so are the entries of a dictionary.
     """
     outputs = tuple(output.name for output in graph.output)
     each = tuple((output,) for output in outputs)
     shapes = {tuple(extent.dim_value for extent in output.type.tensor_type.shape.dim) for output in graph.output}
     if len(outputs) == 1:
         return each
-    if len(shapes) > 1 or any(entry.key == ANSWER_KEY for entry in graph.metadata_props):
+    if len(shapes) > 1 or any(entry.key == PREDICTION_KEY for entry in graph.metadata_props):
         return (outputs,)
     _, _, branches, end = _lay_out(graph, find_dependent_nodes(graph), each)
     if len({end, *(position for position, _ in branches)}) == len(outputs):

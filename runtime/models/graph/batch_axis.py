@@ -67,7 +67,7 @@ def enable_batches(
 
 
 def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
-    """Raise InvalidConfig for operators through which one row can change the answer of another, even if random rows do not show it."""
+    """Raise InvalidConfig for operators through which one row can change the prediction of another, even if random rows do not show it."""
     constants = collect_weights(graph)
     for node in graph.node:
         if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants, ranks)):

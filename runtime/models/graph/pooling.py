@@ -67,7 +67,7 @@ def append_pooling(graph: onnx.GraphProto, pooling: Sequence[str]) -> None:
     graph.output.extend(head.output)
 
 
-def pool_answers(network: Untouched, pooling: Sequence[str], inputs: Sequence[str]) -> Untouched:
+def pool_predictions(network: Untouched, pooling: Sequence[str], inputs: Sequence[str]) -> Untouched:
     """The network with the extra output EMBEDDING; unchanged if `pooling` is empty.  `inputs`: the names of its inputs."""
     if not pooling:
         return network

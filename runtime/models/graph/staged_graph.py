@@ -27,7 +27,7 @@ class StagedGraph:
     """The graph of one variant, with its cuts and exits.
 
     `cuts[k]` has the names of the tensors at cut k, and `cuts[0]` the graph's inputs.  Exit e is after `exit_ends[e]` stages, and its
-    answer has the tensors `exit_outputs[e]`.
+    prediction has the tensors `exit_outputs[e]`.
 
     The model notes the shapes of a typical request.  `declared`: its inputs with the shapes that they may have, if a user's network
     says so.  Segments then take all shapes that can follow from these.
@@ -90,7 +90,7 @@ class StagedGraph:
         return tuple(read_tensor_spec(self._values.get(name), name) for name in self.cuts[cut])
 
     def get_output_specs(self) -> tuple[tuple[TensorSpec, ...], ...]:
-        """Shape and dtype of the tensors of each exit's answer."""
+        """Shape and dtype of the tensors of each exit's prediction."""
         return tuple(tuple(read_tensor_spec(self._values.get(name), name) for name in outputs) for outputs in self.exit_outputs)
 
     def list_segments(self) -> list[tuple[int, int, int | None]]:

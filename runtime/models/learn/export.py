@@ -16,7 +16,7 @@ from torch import fx, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.models.graph.backbone import mark_as_one_answer
+from drlctl.runtime.models.graph.backbone import mark_as_one_prediction
 from drlctl.runtime.models.graph.untouched import Untouched
 
 OPSET = 18
@@ -41,7 +41,7 @@ class KeywordInputs(nn.Module):
         return self.network(*inputs[:first], **dict(zip(self.names, inputs[first:], strict=True)))
 
 
-class _ListedAnswer(nn.Module):
+class _ListedPrediction(nn.Module):
     """A wrapper that flattens a network's output, such as a dictionary, into a tuple of tensors."""
 
     def __init__(self, network: nn.Module) -> None:
@@ -52,28 +52,32 @@ class _ListedAnswer(nn.Module):
         return tuple(name_tensors(self.network(*inputs)).values())
 
 
-def name_tensors(answer: Any, name: str = "") -> dict[str, torch.Tensor]:
-    """The tensors of a network's answer, by name: "logits", "boxes", "hidden_states.0".  Numbers and None are left out.
+def name_tensors(prediction: Any, name: str = "") -> dict[str, torch.Tensor]:
+    """The tensors of a network's prediction, by name: "logits", "boxes", "hidden_states.0".  Numbers and None are left out.
 
-    The answer has dictionaries, dataclasses, lists and tuples.  Raises InvalidModel for anything else, such as an object with methods.
+    The prediction has dictionaries, dataclasses, lists and tuples.  Raises InvalidModel for anything else, such as an object with methods.
     """
-    if isinstance(answer, torch.Tensor):
-        return {name or "output": answer}
-    if answer is None or isinstance(answer, bool | int | float | str):
+    if isinstance(prediction, torch.Tensor):
+        return {name or "output": prediction}
+    if prediction is None or isinstance(prediction, bool | int | float | str):
         return {}
-    if dataclasses.is_dataclass(answer) and not isinstance(answer, Mapping):
-        answer = {field.name: getattr(answer, field.name) for field in dataclasses.fields(answer)}
-    if isinstance(answer, Sequence):
-        answer = {str(index): value for index, value in enumerate(answer)}
-    if not isinstance(answer, Mapping):
-        raise InvalidModel(f"a network must return tensors, or a dictionary, dataclass, list or tuple of them; got {type(answer).__name__}")
-    parts = [name_tensors(value, f"{name}.{key}" if name else str(key)) for key, value in answer.items()]
+    if dataclasses.is_dataclass(prediction) and not isinstance(prediction, Mapping):
+        prediction = {field.name: getattr(prediction, field.name) for field in dataclasses.fields(prediction)}
+    if isinstance(prediction, Sequence):
+        prediction = {str(index): value for index, value in enumerate(prediction)}
+    if not isinstance(prediction, Mapping):
+        raise InvalidModel(
+            f"a network must return tensors, or a dictionary, dataclass, list or tuple of them; got {type(prediction).__name__}"
+        )
+    parts = [name_tensors(value, f"{name}.{key}" if name else str(key)) for key, value in prediction.items()]
     return {key: tensor for part in parts for key, tensor in part.items()}
 
 
-def is_listed(answer: Any) -> bool:
-    """Whether the answer is a tensor, or a list or tuple of tensors, which may be the logits of several exits."""
-    return isinstance(answer, torch.Tensor) or (isinstance(answer, list | tuple) and all(isinstance(each, torch.Tensor) for each in answer))
+def is_listed(prediction: Any) -> bool:
+    """Whether the prediction is a tensor, or a list or tuple of tensors, which may be the logits of several exits."""
+    return isinstance(prediction, torch.Tensor) or (
+        isinstance(prediction, list | tuple) and all(isinstance(each, torch.Tensor) for each in prediction)
+    )
 
 
 def export_graph(
@@ -82,26 +86,26 @@ def export_graph(
     """Export a network with one example to a graph with inferred shapes.
 
     The network is switched to evaluation mode.  A list of tensors may be the logits of several exits (`find_exit_outputs` in backbone.py).
-    A dictionary, dataclass or nested list is one answer, and the graph's outputs get the names of its tensors.
+    A dictionary, dataclass or nested list is one prediction, and the graph's outputs get the names of its tensors.
     `keeps_names`: if false, these names get the prefix "answer.", because one such as `mean` can collide with an inner tensor's.
     `is_varying`: the first two axes of each input may have any length, unless the network's code fixes it.
     torch's exporter folds batch normalisation into the convolution before it.
     Raises InvalidModel if the network fails on the example, returns something else, or cannot be exported.
     """
     inputs = (example,) if isinstance(example, torch.Tensor) else tuple(example)
-    answer = check_outputs(network.eval(), example)
-    listed = is_listed(answer)
+    prediction = check_outputs(network.eval(), example)
+    listed = is_listed(prediction)
     if listed:
         names = None
     else:
-        names = [name if keeps_names else f"answer.{name}" for name in name_tensors(answer)]
-    exported = network if listed else _ListedAnswer(network).eval()
+        names = [name if keeps_names else f"answer.{name}" for name in name_tensors(prediction)]
+    exported = network if listed else _ListedPrediction(network).eval()
     shapes = None
     if is_varying:
         inputs = tuple(torch.cat([tensor, tensor]) for tensor in inputs)  # the exporter fixes every axis of length 1
-        # `_ListedAnswer.forward` has the one parameter `*inputs`, so the shapes are nested alike for any network.
+        # `_ListedPrediction.forward` has the one parameter `*inputs`, so the shapes are nested alike for any network.
         shapes = (tuple(dict.fromkeys(range(tensor.ndim)[:2], torch.export.Dim.AUTO) for tensor in inputs),)
-        exported = _ListedAnswer(network).eval()
+        exported = _ListedPrediction(network).eval()
     try:
         with _mute_exporter(), sdpa_kernel(SDPBackend.MATH):  # others lay out masked attention differently than the exported operators
             program = torch.onnx.export(
@@ -122,17 +126,17 @@ def export_graph(
             "torch.export must be able to trace its forward method, which must have no branches or loops that depend on values"
         ) from exc
     if names is not None and len(names) > 1:
-        mark_as_one_answer(model.graph)
+        mark_as_one_prediction(model.graph)
     return model
 
 
 def check_outputs(network: nn.Module, example: Example) -> Any:
-    """The network's answer to the example.  Raises InvalidModel if it fails, or if the answer has no tensors."""
+    """The network's prediction to the example.  Raises InvalidModel if it fails, or if the prediction has no tensors."""
     inputs = (example,) if isinstance(example, torch.Tensor) else tuple(example)
     shapes = ", ".join(f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}" for tensor in inputs)
     try:
         with torch.no_grad():
-            answer = network(*inputs)
+            prediction = network(*inputs)
     except Exception as exc:
         if isinstance(exc, TypeError):
             advice = "; a network with several inputs needs all, like --input 1x8,mask=1x8"
@@ -140,17 +144,17 @@ def check_outputs(network: nn.Module, example: Example) -> Any:
             advice = ""
         failure = f"{type(exc).__name__}: {_get_first_line(exc)}{advice}"
         raise InvalidModel(f"{type(network).__name__} fails on an input of {shapes}: {failure}") from exc
-    if not name_tensors(answer):
-        raise InvalidModel(f"{type(network).__name__} must return tensors, got {type(answer).__name__} without any")
-    return answer
+    if not name_tensors(prediction):
+        raise InvalidModel(f"{type(network).__name__} must return tensors, got {type(prediction).__name__} without any")
+    return prediction
 
 
 def wrap_torch_module(network: nn.Module) -> Untouched:
     """Wrap a PyTorch module as a function from numpy inputs to named numpy outputs.  The module is switched to evaluation mode."""
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
-        answer = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change
-        return {name: tensor.numpy(force=True) for name, tensor in name_tensors(answer).items()}
+        prediction = check_outputs(network, [torch.tensor(tensor) for tensor in tensors])  # copies, which the network may change
+        return {name: tensor.numpy(force=True) for name, tensor in name_tensors(prediction).items()}
 
     network.eval()
     return run

@@ -45,10 +45,10 @@ class ListedLogits(nn.Module):
 
     def forward(self, image: torch.Tensor) -> list[torch.Tensor]:
         """uint8 [N, C, H, W] -> logits [N, num_classes] of each exit"""
-        answer = self.network(image)
+        prediction = self.network(image)
         if self.is_tensor:
-            return [answer]
-        return list(name_tensors(answer).values())
+            return [prediction]
+        return list(name_tensors(prediction).values())
 
 
 def make_untrained_network(spec: ModelSpec, num_classes: int, inputs: Sequence[np.ndarray]) -> nn.Module:

@@ -31,10 +31,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     sampling_rate_hz: int | None = None
     standardise: bool | None = None
     """Whether the samples of a sound get the mean 0 and the variance 1."""
-    answer: str | None = None
-    """Kind of the answer (runtime/inference/quality.py)."""
+    prediction_type: str | None = msgspec.field(name="answer", default=None)
+    """Kind of the prediction (runtime/inference/quality.py)."""
     output: str | None = None
-    """Name of the output that has the answer, if there are several."""
+    """Name of the output that has the prediction, if there are several."""
     scores: str | None = None
     classes: tuple[str, ...] | None = None
     boxes: str | None = None

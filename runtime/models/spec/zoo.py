@@ -102,11 +102,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Name or path of the data set for training and accuracies, a folder or a file of arrays.  None: the model is not trained, and inputs
     are random."""
     labels: Literal["data", "network"] = "data"
-    """"network": the data have no labels, so the answers of the untouched network are used, and accuracy is agreement with it."""
-    answer: str | None = None
-    """Kind of the network's answer (runtime/inference/quality.py).  None: classes, if it returns logits [1, C]."""
+    """"network": the data have no labels, so the predictions of the untouched network are used, and accuracy is agreement with it."""
+    prediction_type: str | None = msgspec.field(name="answer", default=None)
+    """Kind of the network's prediction (runtime/inference/quality.py).  None: classes, if it returns logits [1, C]."""
     reading: Reading = Reading()
-    """How the network's outputs are turned into an answer."""
+    """How the network's outputs are turned into a prediction."""
     classes: tuple[str, ...] = ()
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
     images: ImageSpec | None = msgspec.field(name="pictures", default=None)

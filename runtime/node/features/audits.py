@@ -32,10 +32,10 @@ from drlctl.runtime.core.node_spec import DEVICE, Plan
 from drlctl.runtime.core.plugins import Extension, Notice, RequestHook
 from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
-from drlctl.runtime.inference.answers import find_best_class, omit_outputs
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
-from drlctl.runtime.inference.quality import KINDS, make_answer_kind
+from drlctl.runtime.inference.predictions import find_best_class, omit_outputs
+from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.messages import Decision, make_local_id
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.goals import MAX_AUDIT_VIEWS, AuditView, GoalState, GoalView
@@ -101,8 +101,8 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             self._running = None
             if request.response is not None:
                 self._compare(self._audited, request.response.outputs)
-            if request.answer is not None:
-                self._device.gates.add_check(self._audited.request, request.answer.prediction)
+            if request.prediction is not None:
+                self._device.gates.add_check(self._audited.request, request.prediction.prediction)
         elif computed is not None and computed.plan.losses:
             self._sample(request, computed.plan)
         if self._waiting:
@@ -214,9 +214,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             return
         self._node.counters["audits"] += 1
         del self._unchecked[hosted.version]
-        if hosted.manifest.answer in (BOXES, LABELS) and not (served.prediction.any() or exact.prediction.any()):
+        if hosted.manifest.prediction_type in (BOXES, LABELS) and not (served.prediction.any() or exact.prediction.any()):
             return
-        kind = KINDS[hosted.manifest.answer]
+        kind = KINDS[hosted.manifest.prediction_type]
         credit = kind.credit(kind.compare(served.prediction, exact.prediction))
         error = None if served.confidence is None or exact.confidence is None else min(1.0, abs(served.confidence - exact.confidence))
         log = self._find_log(sample)
@@ -256,7 +256,7 @@ class _Summary(NamedTuple):
 def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
     """The part of a response that is compared; None if it is not of the model's kind.  Of a batch, one example is compared."""
     manifest = request.hosted.manifest
-    kind = KINDS[manifest.answer] if request.wants_objects else make_answer_kind(manifest)
+    kind = KINDS[manifest.prediction_type] if request.wants_objects else make_prediction_kind(manifest)
     try:
         tensors = omit_outputs(unpack(outputs).tensors, request.omitted)  # an older server sends all
         if request.wants_objects == "all" and are_objects(tensors):
@@ -268,7 +268,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
         prediction = kind.summarise(tensors)
     except (InvalidInput, MalformedMessage):
         return None
-    if manifest.answer == BOXES:
+    if manifest.prediction_type == BOXES:
         return _Summary(prediction, float(prediction[:, 5].max(initial=0)))
     _, confidence = find_best_class(manifest, tensors) or (None, None)
     return _Summary(prediction, confidence)

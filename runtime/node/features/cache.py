@@ -1,6 +1,6 @@
-"""The result cache of a node: it has a request's input fingerprinted, looks its answer up, and stores the computed one.
+"""The result cache of a node: it has a request's input fingerprinted, looks its response up, and stores the computed one.
 
-An entry's key has two parts. The question is all that determines an answer besides the input, such as model, variant and exit.
+An entry's key has two parts. The question is all that determines a response besides the input, such as model, variant and exit.
 The fingerprint is a digest of the input, and perhaps a sketch: a few bits that are alike for similar inputs.
 
 Raw inputs may be answered with results of similar inputs, within the configured distance. The tensors of a cut are answered only with
@@ -20,16 +20,16 @@ from drlctl.runtime.core.events import Inspect, Instruction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.plugins import EpisodeBegan, Extension, Notice, RequestHook
 from drlctl.runtime.core.request import Attempt, Request, Response
-from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
 from drlctl.runtime.inference.cache.key import Question
+from drlctl.runtime.inference.predictions import is_prediction
 from drlctl.runtime.messages import Decision, StatusReport, extract_client
 from drlctl.runtime.transport.codecs.payload import pack, try_unpack
 
 
 class RequestCache(Extension, RequestHook[Request]):
-    """Cached answers by question and input. The tensors of an entry are those of the answer, and the index of their exit."""
+    """Cached responses by question and input. The tensors of an entry are those of the response, and the index of their exit."""
 
     handles = (EpisodeBegan,)
 
@@ -56,8 +56,8 @@ class RequestCache(Extension, RequestHook[Request]):
         hit = self._cache.lookup(_make_question(request, decision), request.inspected.fingerprint, at_s)
         if hit is None:
             return None
-        *answer, exit = hit.tensors
-        return Response(pack(answer), int(exit), "cache-exact" if hit.kind == "exact" else "cache-similar", self._tier)
+        *response, exit = hit.tensors
+        return Response(pack(response), int(exit), "cache-exact" if hit.kind == "exact" else "cache-similar", self._tier)
 
     def on_end(self, request: Request, computed: Attempt | None, at_s: float) -> None:
         """Store a response that was computed here or upstream. One from a cache is not stored again, so that errors do not spread.
@@ -68,9 +68,9 @@ class RequestCache(Extension, RequestHook[Request]):
         if fingerprint is None or computed is None or not isinstance(response := computed.end, Response) or response.reused != "no":
             return
         question = _make_question(request, computed.plan.decision)
-        answer = try_unpack(response.outputs)
-        if answer and _fits(request.hosted.manifest, question, answer) and _may_answer(question, response.exit):
-            self._cache.store(question, fingerprint, [*answer, np.array(response.exit)], at_s, owner=extract_client(request.request_id))
+        result = try_unpack(response.outputs)
+        if result and _fits(request.hosted.manifest, question, result) and _may_answer(question, response.exit):
+            self._cache.store(question, fingerprint, [*result, np.array(response.exit)], at_s, owner=extract_client(request.request_id))
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Remove the responses of a client that starts an episode, or all of them."""
@@ -98,7 +98,7 @@ def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> 
     if question.wants_objects:
         return are_objects(tensors)
     if manifest.own_outputs:
-        return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors, question.omitted)
+        return is_prediction(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors, question.omitted)
     num_classes = len(manifest.classes)
     fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
     return fits and all(np.isfinite(tensor).all() for tensor in tensors)

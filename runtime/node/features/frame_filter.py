@@ -1,8 +1,8 @@
 """Frame filters for the streams that clients name.
 
 A stream is a sequence of frames, such as those of a camera. Its filter (runtime/inference/filter.py) compares each frame's thumbnail with
-that of the last processed frame. FrameFilter calls `check`, and repeats the kept `answer` if the frame is unchanged.
-Otherwise the device computes the frame, and `record_answer` keeps the response.
+that of the last processed frame. FrameFilter calls `check`, and repeats the kept `prediction` if the frame is unchanged.
+Otherwise the device computes the frame, and `record_response` keeps the response.
 Streams keeps the filters, and limits their number and memory.
 """
 
@@ -59,14 +59,14 @@ class Streams:
         return result
 
     def answer(self, name: StreamName) -> Response | None:
-        """The answer to the last processed frame; None if there is none."""
-        return self._get_filter(name).answer
+        """The prediction to the last processed frame; None if there is none."""
+        return self._get_filter(name).prediction
 
-    def record_answer(self, name: StreamName, result: FilterResult, answer: Response) -> None:
-        """Record the answer to a frame, `result` being that of `check`."""
+    def record_response(self, name: StreamName, result: FilterResult, prediction: Response) -> None:
+        """Record the prediction to a frame, `result` being that of `check`."""
         stream = self._get_filter(name)
         self._output_bytes -= _count_kept_bytes(stream)
-        stream.record_answer(result, answer)
+        stream.record_response(result, prediction)
         self._output_bytes += _count_kept_bytes(stream)
         while self._output_bytes > MAX_OUTPUT_BYTES:
             self._remove(next(iter(self._filters)))
@@ -93,9 +93,9 @@ class Streams:
 
 
 def _count_kept_bytes(stream: StreamFilter[Response]) -> int:
-    if stream.answer is None:
+    if stream.prediction is None:
         return 0
-    return count_frame_bytes(stream.answer.outputs.frames)
+    return count_frame_bytes(stream.prediction.outputs.frames)
 
 
 class FrameFilter(Extension, RequestHook[DeviceRequest]):
@@ -132,7 +132,7 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
         """Keep a frame's response. One that was cached for a similar input is not kept, because its error would spread."""
         result = self._checked.pop(request, None)
         if result is not None and request.response is not None and request.response.reused != "cache-similar":
-            self._streams.record_answer(_name_stream(request), result, request.response)
+            self._streams.record_response(_name_stream(request), result, request.response)
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Reset the streams of a client that starts an episode."""

@@ -75,7 +75,7 @@ SLOW_BYTES_PER_S = 2.5e6
 """From this rate on, such a fleet needs only 2 % of its link for the usual period."""
 RECORD_BYTES = 1100
 """The usual size of one request in a report."""
-ANSWER_S = 0.9
+RESPONSE_S = 0.9
 """The controller is away if it has not answered a report for this time."""
 
 
@@ -114,7 +114,7 @@ class Outbox:
         self._asked_at_s = math.inf
         """When the first unanswered report was sent. inf: all are answered. -inf: the connection has ended, so the controller is away."""
 
-    def on_answer(self) -> None:
+    def on_response(self) -> None:
         """The controller has answered."""
         self._asked_at_s = math.inf
 
@@ -125,13 +125,13 @@ class Outbox:
     def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
         """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice.
 
-        While the controller is away, the result is one report without requests. Its answer shows that the controller is back.
+        While the controller is away, the result is one report without requests. Its response shows that the controller is back.
         """
         self._asked_at_s = min(self._asked_at_s, at_s)
         if report.ended:
             self.held.append((at_s, report))
         reports: list[DeviceReport] = []
-        while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
+        while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < RESPONSE_S:
             made_at_s, held = self.held.popleft()
             origins = tuple([replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins])
             reports.append(replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted))
@@ -259,7 +259,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             case Tick():
                 return self._tick(event.at_s)
             case Received(source="controller", message=Rollout(candidate=candidate)):
-                self.outbox.on_answer()
+                self.outbox.on_response()
                 if self.outbox.held or candidate != self._candidate:
                     self.report_at(event.at_s + ROLLOUT_PERIOD_S)
                 self._candidate = candidate

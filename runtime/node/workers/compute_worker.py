@@ -22,11 +22,11 @@ from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch, S
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
-from drlctl.runtime.inference.answers import is_answer, omit_outputs
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.predictions import is_prediction, omit_outputs
 from drlctl.runtime.inference.sessions import raise_if_cancelled, wait_unless_cancelled
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Status, extract_client
@@ -125,7 +125,7 @@ class ComputeWorker:
                 engine, first.variant, stages, NOT_DECODED if has_own_size else decodings[0], is_alone=first.is_alone, is_whole=is_whole
             )
         payloads = [
-            self._pack_answer(row, exit, tensors) if exit is not None else pack(tensors, row.codec)
+            self._pack_response(row, exit, tensors) if exit is not None else pack(tensors, row.codec)
             for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
@@ -158,12 +158,12 @@ class ComputeWorker:
             for row, payload in zip(rows, payloads, strict=True)
         ]
 
-    def _pack_answer(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
+    def _pack_response(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
         """The outputs of an exit, or the objects in them. Broken outputs must not pass for an image without objects."""
         if not job.wants_objects:
             return pack(omit_outputs(outputs, job.omitted))
         manifest = self._engines[job.model].manifest
-        if not is_answer(manifest, job.variant, exit, outputs):
+        if not is_prediction(manifest, job.variant, exit, outputs):
             raise SystemFailure("the detector's outputs have the wrong type or shape, or are not finite")
         try:
             return pack([find_objects(outputs, manifest.reading, manifest.frame[:2], with_duplicates=job.wants_objects == "all")])
@@ -282,8 +282,8 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
     if len(inputs) > 1:
         reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
-    answer = run_segment(engine, *segment, job.early, inputs[0])
-    return _Ran([answer.tensors], answer.exit, answer.reference_s)
+    response = run_segment(engine, *segment, job.early, inputs[0])
+    return _Ran([response.tensors], response.exit, response.reference_s)
 
 
 def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:

@@ -9,7 +9,7 @@ Its `num_bytes` and its `exit` belong to cut `stop`. `_build_variant` stores the
     stage_s    a time for each block, if the table has single blocks. Then it must have all of them
     runs       a time for each range of blocks that was measured in one go (`together`). The tier can run only these ranges
 
-A table has only the accuracy of each exit. `make_answers` invents the right and wrong answers to single inputs that a profile needs.
+A table has only the accuracy of each exit. `make_predictions` invents the right and wrong predictions to single inputs that a profile needs.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import LinkProfile, Machine, Overheads, Profile, StagesCost, VariantProfile
-from drlctl.runtime.profiling.tables.answers import make_answers
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
+from drlctl.runtime.profiling.tables.predictions import make_predictions
 from drlctl.runtime.profiling.tables.published import read_table
 
 MOST_EXITS = 10
@@ -40,7 +40,7 @@ _LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
     """The profile with the measurements of one model in one or several tables.
 
-    Without an accuracy, all answers are right.  Leakage is unknown, so everything that is sent counts as the raw input.  Heads of exits
+    Without an accuracy, all predictions are right.  Leakage is unknown, so everything that is sent counts as the raw input.  Heads of exits
     cost nothing of their own.  Raises InvalidTable with the line and the column, or with what is missing.
     """
     config = tables[0]
@@ -147,7 +147,7 @@ def _build_variant(
             what = "size of the input: add a row with block 0 and its bytes, or input_bytes"
         raise InvalidTable(f"{config.file} has no {what}")
     exits = [_find_exit_shares(name, rows, end, num_blocks, config) for end in exit_ends]
-    correct, taken = make_answers(exits)
+    correct, taken = make_predictions(exits)
     has_early_exits = any(each.leaves for each in exits[:-1])
     return VariantProfile(
         stage_s=stage_s,

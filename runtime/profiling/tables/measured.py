@@ -15,14 +15,14 @@ DEFAULT_VARIANT = "fp32"
 
 
 class ExitShares(msgspec.Struct, frozen=True):
-    """The answers of one exit."""
+    """The predictions of one exit."""
 
     accuracy: float
     """Share of all inputs that this exit answers correctly."""
     leaves: float = 0.0
     """With early exits: share of all inputs that leave here.  The last exit answers all others."""
     leaving_accuracy: float | None = None
-    """Share of right answers among the inputs that leave here.  Default: `accuracy`."""
+    """Share of correct predictions among the inputs that leave here.  Default: `accuracy`."""
     staying_accuracy: float | None = None
     """This exit's accuracy on the inputs that continue to later exits.  Default: its accuracy on all inputs that do not leave here."""
 

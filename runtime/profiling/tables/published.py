@@ -68,17 +68,17 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
         server = row.number("avg latency cloud (ms)") / 1e3, row.number("avg energy cloud (J)")
         if cut == 0:  # the board only prepares the input, which the profile counts on the server
             server = (board[0] + server[0], board[1] + server[1])
-        answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
+        predictions = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
         # This has only the size of the data at the cut.  Copies of it get the times of the two sides, each measured in one go.
         at_cut = BlockMeasurement(tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
         if cut == 0:
             measured.append(at_cut)
         else:
-            ends = answers if cut == last else None
+            ends = predictions if cut == last else None
             measured.append(replace(at_cut, tier="device", stop=cut, seconds=board[0], joules=board[1], exit=ends))
         if cut < last:
-            rest = replace(at_cut, tier="edge", start=cut, stop=last, num_bytes=None, exit=answers)
+            rest = replace(at_cut, tier="edge", start=cut, stop=last, num_bytes=None, exit=predictions)
             measured.append(replace(rest, seconds=server[0], joules=server[1]))
     return measured
 
@@ -155,9 +155,9 @@ def _read_portend_bytes(path: Path, model: str) -> list[int]:
 
 
 def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
-    """Block -> the answers of its exit, on the validation split.
+    """Block -> the predictions of its exit, on the validation split.
 
-    The table has the confident answers of each exit alone.  So exits are assumed to be right where the exits before them were.
+    The table has the confident predictions of each exit alone.  So exits are assumed to be right where the exits before them were.
     """
     rows = read_rows(path, {"model": config.model, "split": "validation"})
     counts = {}  # (block, threshold) -> (inputs that leave at its exit, those of them that are right)

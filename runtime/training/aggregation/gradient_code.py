@@ -1,4 +1,4 @@
-"""Gradient coding: the exact sum over all parts of the data, from the answers of any n - s of n clients.
+"""Gradient coding: the exact sum over all parts of the data, from the replies of any n - s of n clients.
 
 Client i holds the parts i, i + 1, ..., i + s (modulo n) and sends one combination of their updates. Source: Tandon et al., "Gradient
 Coding", ICML 2017, algorithm 2 (cyclic repetition). Its random matrix H needs rows that sum to zero and s independent columns in every
@@ -33,9 +33,9 @@ def make_encoding(num_clients: int, tolerated: int) -> np.ndarray:
 
 def decode(updates: Sequence[Update], places: Sequence[int], factors: np.ndarray) -> Update:
     """The sum over all parts, from the combinations of the clients at these places. Raises InvalidInput for too few of them."""
-    answers = factors[list(places)]
-    weights = np.linalg.lstsq(answers.T, np.ones(len(factors)), rcond=None)[0]
-    if not np.allclose(weights @ answers, 1.0, atol=1e-6):
-        raise InvalidInput(f"the answers of clients {sorted(places)} of {len(factors)} do not give the sum: the code needs more of them")
+    replies = factors[list(places)]
+    weights = np.linalg.lstsq(replies.T, np.ones(len(factors)), rcond=None)[0]
+    if not np.allclose(weights @ replies, 1.0, atol=1e-6):
+        raise InvalidInput(f"the replies of clients {sorted(places)} of {len(factors)} do not give the sum: the code needs more of them")
     total = weights @ np.stack([update.delta for update in updates]).astype(np.float64)
     return replace(updates[0], delta=total.astype(np.float32))

@@ -204,7 +204,7 @@ class JobNode(Coroutines):
                 member.reply_times.is_overdue = True
             else:
                 member.reply_times.forget_call()
-        timer.record_answer(self.now_s, reply.dwell_s)
+        timer.record_response(self.now_s, reply.dwell_s)
         member.transfer_s = max(0.0, self.now_s - sent_at_s - reply.dwell_s)
         if not isinstance(reply.body, expected):
             raise RoundFailed(reply.error[:MAX_REASON_CHARS] or f"expected {expected.__name__}, got {type(reply.body).__name__}")

@@ -74,37 +74,37 @@ trust_nobody: ReadInvitation = partial(read_invitation, None)
 
 
 class Invitations:
-    """The answers of an edge's devices to the invitations for one job."""
+    """The replies of an edge's devices to the invitations for one job."""
 
     def __init__(self, ports: Ports) -> None:
         self._ports = ports
         self._job = ""
         self._terms = b""
         self._answers: dict[bytes, Enrolment] = {}
-        """Connection -> the device's answer, the latest last. A restarted device has another connection, so it is invited again."""
+        """Connection -> the device's reply, the latest last. A restarted device has another connection, so it is invited again."""
 
     def invite(self, session: bytes, invite: FitInvite) -> None:
-        """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far.
+        """Pass the invitation on to the devices without a final reply to it, and tell the session all replies so far.
 
-        `session`: the connection of the trainer's process that runs the job. An answer is final if the device is ready or has refused.
-        A newly signed invitation goes to all devices again. A FitReport marks the end of the answers.
+        `session`: the connection of the trainer's process that runs the job. A reply is final if the device is ready or has refused.
+        A newly signed invitation goes to all devices again. A FitReport marks the end of the replies.
         """
         downstream = self._ports.downstream.peers
         known = self._answers if invite.terms == self._terms else {}
         self._job = invite.job
         self._terms = invite.terms
-        answers = [replace(answer, request_id=invite.request_id) for answer in known.values()]
-        self._answers = {peer: answer for peer, answer in known.items() if peer in downstream and answer.is_final}
+        replies = [replace(reply, request_id=invite.request_id) for reply in known.values()]
+        self._answers = {peer: reply for peer, reply in known.items() if peer in downstream and reply.is_final}
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)
         for peer in downstream:
             if peer not in self._answers:
                 self._ports.down(peer, invite)
-        for answer in answers:
-            self._ports.down(session, answer)
+        for reply in replies:
+            self._ports.down(session, reply)
         self._ports.down(session, end)
 
     def on_enrolment(self, device: bytes, enrolment: Enrolment) -> None:
-        """Keep a device's answer."""
+        """Keep a device's reply."""
         if enrolment.job == self._job and device in self._ports.downstream.peers:
             self._answers.pop(device, None)
             self._answers[device] = enrolment

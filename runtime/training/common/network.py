@@ -28,7 +28,7 @@ from drlctl.runtime.models.learn.transfer import make_resized_layer
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.layers import freeze_lowest_layers
-from drlctl.runtime.training.common.probe import is_same_answer, probe_network
+from drlctl.runtime.training.common.probe import is_same_reply, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
 
@@ -51,9 +51,9 @@ def make_job_network(job: FitJob) -> nn.Module:
         raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
     network = return_logits(take_examples(network, facts), facts)
     # The probe is what the network answered on the trainer's host with made-up weights.
-    if facts.probe and not is_same_answer(probe_network(network, facts.input), facts.probe):
+    if facts.probe and not is_same_reply(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
-            f"{job.network.factory} has the same layers here as on the trainer's host, but gives other answers; copy its code from there"
+            f"{job.network.factory} has the same layers here as on the trainer's host, but gives other replies; copy its code from there"
         )
     return network
 
@@ -131,8 +131,8 @@ def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Ten
 def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
     """Add a hook so that the network returns a list with the logits of each exit, and return the network."""
 
-    def convert(_module: nn.Module, _inputs: object, answer: Any) -> list[torch.Tensor]:
-        tensors = list(name_tensors(answer).values())
+    def convert(_module: nn.Module, _inputs: object, reply: Any) -> list[torch.Tensor]:
+        tensors = list(name_tensors(reply).values())
         exits = [tensors[place] for place in facts.outputs]
         if facts.has_softmax:
             return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits]
@@ -179,7 +179,7 @@ def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, flo
 def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new_classes: list[int]) -> np.ndarray:
     """Compare two versions by their logits [N, C]. Returns int64 [C, 4], a row for each class.
 
-    The columns count the examples that get the right answer from: neither version, only the new one, only the old one, both.
+    The columns count the examples that get the right reply from: neither version, only the new one, only the old one, both.
     The old version never answers with one of `new_classes`. Their logits come from random weights.
     """
     old = old.clone()
@@ -190,9 +190,9 @@ def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new
 
 
 def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
-    """Which answers are right, bool [N]. An answer whose logit is not finite is wrong."""
-    highest, answers = logits.max(dim=1)
-    return np.asarray(highest.isfinite().numpy() & (answers.numpy() == labels))
+    """Which answers are right, bool [N]. A reply whose logit is not finite is wrong."""
+    highest, replies = logits.max(dim=1)
+    return np.asarray(highest.isfinite().numpy() & (replies.numpy() == labels))
 
 
 class ServerNetwork:

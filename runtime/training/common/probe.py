@@ -1,6 +1,6 @@
 """Find out whether two hosts have the same code for a network, without sending its code or its weights.
 
-Both hosts give the network the same synthetic weights and the same synthetic example, and its answers are compared.
+Both hosts give the network the same synthetic weights and the same synthetic example, and its replies are compared.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
     return ()
 
 
-def is_same_answer(found: Sequence[float], expected: Sequence[float]) -> bool:
+def is_same_reply(found: Sequence[float], expected: Sequence[float]) -> bool:
     """Whether two results of `probe_network` come from the same code. `expected` is not empty."""
     return len(found) == len(expected) and np.allclose(found, expected, rtol=0, atol=TOLERANCE * max(map(abs, expected)))
 

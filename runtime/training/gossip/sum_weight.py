@@ -1,4 +1,4 @@
-"""Sum-weight gossip: nodes average their weights pairwise, without a server and without waiting for answers.
+"""Sum-weight gossip: nodes average their weights pairwise, without a server and without waiting for replies.
 
     send:     w = w / 2, and (x, w) goes to one peer
     receive:  x = (w x + w_in x_in) / (w + w_in),  w = w + w_in

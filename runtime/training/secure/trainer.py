@@ -1,7 +1,7 @@
 """The trainer of a client with secure aggregation, which masks its updates.
 
 The last round of a job may compare the trained weights with the first ones. The client then sends "outcomes" in place of an update: for
-each class, how many of its held-back examples get the right answer from neither version, only the new one, only the old one, or both.
+each class, how many of its held-back examples get the right reply from neither version, only the new one, only the old one, or both.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class MaskingTrainer(ClientTrainer):
         self._masker = Masker(sum(self._sizes))
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
-        """The client's answer to the server's next step of the masking protocol. Raises the errors of `Masker`."""
+        """The client's reply to the server's next step of the masking protocol. Raises the errors of `Masker`."""
         return MaskingAnswered(message=self._masker.answer(task.message))
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:

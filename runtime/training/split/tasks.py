@@ -1,4 +1,4 @@
-"""Tasks for the training thread in split learning. Each task takes one message between client and split server, and computes the answer.
+"""Tasks for the training thread in split learning. Each task takes one message between client and split server, and computes the reply.
 
 Such a message is a leg. The client trains the layers before the cut, and the leg `part` has their weights.
 
@@ -23,7 +23,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class SplitTask(Computation["SplitDone"], frozen=True, kw_only=True):
-    """Process this message of a client's round, and compute the answer."""
+    """Process this message of a client's round, and compute the reply."""
 
     client: str
     message: SplitStep
@@ -31,15 +31,15 @@ class SplitTask(Computation["SplitDone"], frozen=True, kw_only=True):
 
 
 class SplitDone(TrainingResult, frozen=True, kw_only=True):
-    """The answer to a message."""
+    """The reply to a message."""
 
     message: SplitStep
     payload: Payload
     parameters: bytes = b""
-    """The compressor's header as msgpack, if the answer is `update`."""
+    """The compressor's header as msgpack, if the reply is `update`."""
     compute_s: float = 0.0
 
 
-def make_answer(task: SplitTask, leg: Leg, payload: Payload, loss: float | None = None) -> SplitDone:
+def make_reply(task: SplitTask, leg: Leg, payload: Payload, loss: float | None = None) -> SplitDone:
     """Make the result of a task."""
     return SplitDone(message=replace(task.message, leg=leg, loss=loss), payload=payload)

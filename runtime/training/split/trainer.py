@@ -38,7 +38,7 @@ from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.split.model import split_model
 from drlctl.runtime.training.split.party import Party, Tensors, compute_loss_and_gradient
-from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, make_answer
+from drlctl.runtime.training.split.tasks import SplitDone, SplitTask, make_reply
 from drlctl.runtime.transport.codecs.payload import unpack
 
 
@@ -102,7 +102,7 @@ class SplitDevice:
         self.prepared = Prepared(num_examples=len(self._labels), num_parameters=flat.count_elements(self._front))
 
     def answer(self, task: SplitTask) -> SplitDone:
-        """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
+        """Compute the next message. Raises InvalidTensor if the tensors are not the expected reply to the last one."""
         tensors = tuple(unpack(task.payload).tensors)
         match task.message.leg:
             case "part":
@@ -110,7 +110,7 @@ class SplitDevice:
                 done = self._advance(task, task.message.step)
             case "logits":
                 loss, gradients = compute_loss_and_gradient(tensors, self._labels[self._pick_batch()])
-                done = make_answer(task, "logit_gradients", pack_weights(gradients), loss)
+                done = make_reply(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
                 done = self._advance(task, task.message.step + 1)
@@ -123,8 +123,8 @@ class SplitDevice:
         """Answer with the activations of this step or, after the last step, with the client's part of the weights."""
         if step == task.message.tau:
             self._half.save()
-            return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
-        return make_answer(task, "activations", pack_weights(self._compute_activations()))
+            return make_reply(task, "part", pack_weights([flat.to_vector(self._front)]))
+        return make_reply(task, "activations", pack_weights(self._compute_activations()))
 
     def _pick_batch(self) -> np.ndarray:
         return draw_minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
@@ -150,7 +150,7 @@ class SplitServer:
         self.prepared = Prepared(num_parameters=flat.count_elements(network))
 
     def answer(self, task: SplitTask) -> SplitDone:
-        """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
+        """Compute the next message. Raises InvalidTensor if the tensors are not the expected reply to the last one."""
         if task.client not in self._clients:
             self._clients[task.client] = _ServedClient(self._job, _locate_half(self._folder, task.client), self._codec)
         done = self._clients[task.client].answer(task)
@@ -176,15 +176,15 @@ class _ServedClient:
                 self._first_weights = _get_only_tensor(tensors)
                 flat.from_vector(self._network, self._first_weights)
                 self._half.begin(task.message.round, flat.to_vector(self._back))
-                return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
+                return make_reply(task, "part", pack_weights([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
-                return make_answer(task, "logits", pack_weights(self._half.forward(tensors)))
+                return make_reply(task, "logits", pack_weights(self._half.forward(tensors)))
             case "activations":
                 labels = _get_labels(tensors)
                 loss, gradients = compute_loss_and_gradient(self._half.forward(tensors[:-1]), labels)
-                return make_answer(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
+                return make_reply(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
             case "logit_gradients":
-                return make_answer(task, "gradients", pack_weights(self._half.backward(tensors)))
+                return make_reply(task, "gradients", pack_weights(self._half.backward(tensors)))
             case "part":
                 return self._update(task, _get_only_tensor(tensors))
             case _:
@@ -196,7 +196,7 @@ class _ServedClient:
         update = flat.to_vector(self._network) - self._first_weights
         written = self._codec.write(update, None, number=task.message.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
-        return replace(make_answer(task, "update", written.payload), parameters=written.parameters)
+        return replace(make_reply(task, "update", written.payload), parameters=written.parameters)
 
 
 def _locate_half(folder: Path | None, client: str) -> Path | None:

@@ -27,9 +27,9 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
     if not isinstance(head, nn.Linear) or flat.count_elements(head) != flat.count_elements(network):
         return None
     # Try one example: the network must have one exit, call the head once, and return the head's output unchanged.
-    answer, inputs = _run(network, head, examples.array[:1, 0])
+    reply, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
-        if len(answer) == len(inputs) == 1 and torch.equal(head(inputs[0]), answer[0]):
+        if len(reply) == len(inputs) == 1 and torch.equal(head(inputs[0]), reply[0]):
             return head
         return None
 

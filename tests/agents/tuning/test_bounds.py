@@ -61,7 +61,7 @@ def test_the_bound_needs_the_compiled_simulator() -> None:
 
 
 def test_the_clairvoyant_does_not_know_which_answers_are_wrong() -> None:
-    """Its choices stay the same if as many answers are wrong, but for other examples."""
+    """Its choices stay the same if as many predictions are wrong, but for other examples."""
     scenario, profile = _short(1)
     # A lossy codec has answers of its own, whose overlap with the mirrored ones would differ.
     few = [decision for decision in build_action_set_costs(scenario, profile).decisions if decision.codec == "identity"]

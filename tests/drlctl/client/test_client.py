@@ -38,7 +38,7 @@ CLASSES = ["arts", "science", "sports"]
 
 
 def save_classifier(path: Path) -> None:
-    """An ONNX file whose answer is the class, token % 3, of the most tokens under the mask."""
+    """An ONNX file whose response is the class, token % 3, of the most tokens under the mask."""
     nodes = [
         helper.make_node("Gather", ["topics", "input_ids"], ["a"]),
         helper.make_node("Cast", ["attention_mask"], ["b"], to=TensorProto.FLOAT),
@@ -58,7 +58,7 @@ def save_classifier(path: Path) -> None:
 def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
     """`models add`, `train`, `up` and `infer` each do what is missing, and name the next command.
 
-    Both inputs arrive, by the command and by the Python interface, and the answer's tensors can be saved.
+    Both inputs arrive, by the command and by the Python interface, and the response's tensors can be saved.
     """
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 8)
@@ -80,17 +80,17 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
     assert trained.stdout.endswith(f"next: drlctl up {scenario} --bundle trained/bundle\n"), trained.stderr
     assert (tmp_path / "profiles" / "texts.json").is_file()
     with up(tmp_path, scenario, "--bundle", str(tmp_path / "trained" / "bundle"), "--set", "site.max_drift=1e9"):  # a busy host is drift
-        asked = run_here("infer", "texts.npz", "--index", "2", "--output", "answer.npz", cwd=tmp_path)
+        asked = run_here("infer", "texts.npz", "--index", "2", "--output", "prediction.npz", cwd=tmp_path)
         assert "prediction  sports  (confidence" in asked.stdout
-        assert np.load(tmp_path / "answer.npz")["logits"].argmax() == 2
+        assert np.load(tmp_path / "prediction.npz")["logits"].argmax() == 2
         described = json.loads(run_here("infer", "texts.npz", "--json", cwd=tmp_path).stdout)
-        assert described["answer"] == described["classes"][0]["name"] == "arts"
+        assert described["prediction"] == described["classes"][0]["name"] == "arts"
         assert described["tensors"][0]["shape"] == [1, 3]
         with Client() as client:
-            answer = client.infer({"input_ids": ids[1], "attention_mask": mask[1]})
+            response = client.infer({"input_ids": ids[1], "attention_mask": mask[1]})
             unmasked = client.infer({"input_ids": ids[1], "attention_mask": np.ones(6, np.int64)})
-    assert (answer.answer, answer.outcome.status, answer.outcome.decided_by) == ("science", "ok", "policy")
-    assert answer.outcome.deadline_s == 7.0
-    assert answer.confidence == pytest.approx(answer.classes[0].probability)
-    np.testing.assert_array_equal(answer.tensors["logits"], [[0, 2, 0]])
-    assert unmasked.answer != "science"
+    assert (response.prediction, response.outcome.status, response.outcome.decided_by) == ("science", "ok", "policy")
+    assert response.outcome.deadline_s == 7.0
+    assert response.confidence == pytest.approx(response.classes[0].probability)
+    np.testing.assert_array_equal(response.tensors["logits"], [[0, 2, 0]])
+    assert unmasked.prediction != "science"

@@ -26,7 +26,7 @@ def test_the_first_model_of_a_device_is_asked() -> None:
     assert get_served_model(report("device", "one", "two"), ADDRESS) == "one"
 
 
-def test_nodes_without_an_answer_are_refused() -> None:
+def test_nodes_without_a_response_are_refused() -> None:
     """A device without models and a node that is no device raise errors that name them."""
     with pytest.raises(UnknownModel, match=f"the device at {ADDRESS} serves no model"):
         get_served_model(report("device"), ADDRESS)

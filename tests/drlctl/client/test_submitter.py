@@ -46,26 +46,26 @@ def device() -> Iterator[str]:
         yield running.address
 
 
-def test_each_thread_gets_its_own_answers(device: str) -> None:
+def test_each_thread_gets_its_own_responses(device: str) -> None:
     with drlctl.Client(device) as client, ThreadPoolExecutor(16) as threads:
-        answers = list(threads.map(lambda number: client.infer([number, 0, 0], deadline_s=LIMIT_S), range(400)))
+        responses = list(threads.map(lambda number: client.infer([number, 0, 0], deadline_s=LIMIT_S), range(400)))
         batch = client.infer_batch(np.tile(INPUTS, (4, 1)), deadline_s=LIMIT_S)
-    assert [answer.tensors["y"][0, 0] for answer in answers] == [5 * number for number in range(400)]
-    assert [answer.answer for answer in batch] == 4 * NAMES
+    assert [response.tensors["y"][0, 0] for response in responses] == [5 * number for number in range(400)]
+    assert [response.prediction for response in batch] == 4 * NAMES
 
 
-def test_each_task_gets_its_own_answer_and_one_can_be_cancelled(device: str) -> None:
-    async def ask() -> list[drlctl.Answer]:
+def test_each_task_gets_its_own_response_and_one_can_be_cancelled(device: str) -> None:
+    async def ask() -> list[drlctl.InferenceResponse]:
         async with drlctl.AsyncClient(device) as client:
             cancelled, *tasks = (asyncio.create_task(client.infer(row, deadline_s=LIMIT_S)) for row in (INPUTS[0], *INPUTS))
             await asyncio.sleep(0)
             cancelled.cancel()
-            answers = await asyncio.gather(*tasks)
+            responses = await asyncio.gather(*tasks)
             with pytest.raises(drlctl.InvalidInput, match="must be float32"):
                 await client.infer_batch([INPUTS[0], [1.0]], deadline_s=LIMIT_S)
-            return answers + await client.infer_batch(INPUTS, deadline_s=LIMIT_S)
+            return responses + await client.infer_batch(INPUTS, deadline_s=LIMIT_S)
 
-    assert [answer.answer for answer in asyncio.run(ask())] == 2 * NAMES
+    assert [response.prediction for response in asyncio.run(ask())] == 2 * NAMES
 
 
 def test_a_batch_may_fill_one_array_again_and_ends_at_its_first_error(device: str) -> None:
@@ -77,7 +77,7 @@ def test_a_batch_may_fill_one_array_again_and_ends_at_its_first_error(device: st
 
     endless = itertools.chain([INPUTS[0], [1.0]], itertools.repeat(INPUTS[0]))
     with drlctl.Client(device) as client:
-        assert [answer.answer for answer in client.infer_batch(frames(), deadline_s=np.float32(LIMIT_S))] == NAMES
+        assert [response.prediction for response in client.infer_batch(frames(), deadline_s=np.float32(LIMIT_S))] == NAMES
         with pytest.raises(drlctl.InvalidInput, match="must be float32"):
             client.infer_batch(endless, deadline_s=LIMIT_S)
 
@@ -95,8 +95,8 @@ def test_model_stream_tenant_and_privacy_limit_reach_the_device(digits_model: Pa
             client.infer(SEVEN, tenant="nobody", deadline_s=LIMIT_S)
         with pytest.raises(drlctl.InvalidInput, match="similarity"):
             client.infer(SEVEN, decision="fp32 x0 d0-e1", max_similarity=0, deadline_s=LIMIT_S)
-    assert [(one.answer, one.outcome.reused) for one in frames] == [("7", "no"), ("7", "filter-unchanged"), ("7", "no")]
-    assert (guest.answer, guest.model, guest.outcome.tenant) == ("green", "net", "guest")
+    assert [(one.prediction, one.outcome.reused) for one in frames] == [("7", "no"), ("7", "filter-unchanged"), ("7", "no")]
+    assert (guest.prediction, guest.model, guest.outcome.tenant) == ("green", "net", "guest")
 
 
 WRONG: list[tuple[dict[str, Any], str]] = [
@@ -124,12 +124,12 @@ def test_failures_have_types_and_leave_the_client_usable(device: str) -> None:
                 client.infer_batch(single)
         with pytest.raises(drlctl.PeerLost) as lost:
             client.infer(INPUTS[0], decision="fp32 x0 d0-e0", deadline_s=LIMIT_S)
-        assert client.infer(INPUTS[0], deadline_s=LIMIT_S).answer == "red"
+        assert client.infer(INPUTS[0], deadline_s=LIMIT_S).prediction == "red"
         with pytest.raises(drlctl.DeadlineMissed) as missed:
             client.infer(INPUTS[0], deadline_s=1e-9)
     assert isinstance(lost.value, drlctl.RequestFailed)
     assert isinstance(missed.value, TimeoutError)
-    assert pickle.loads(pickle.dumps(missed.value)).answer.outcome == missed.value.answer.outcome
+    assert pickle.loads(pickle.dumps(missed.value)).response.outcome == missed.value.response.outcome
     with pytest.raises(drlctl.PeerLost, match="closed"):
         client.infer(INPUTS[0])
 
@@ -153,7 +153,7 @@ def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) 
         waiting = thread.submit(client.infer, INPUTS[1], deadline_s=LIMIT_S)
         with serving(node("device", new)) as device, stand_for_machine(device.address):
             second = waiting.result()
-    assert [(one.answer, one.version) for one in (first, second)] == [
+    assert [(one.prediction, one.version) for one in (first, second)] == [
         ("red", load_manifest(old).version),
         ("green", load_manifest(new).version),
     ]
@@ -173,12 +173,12 @@ def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> 
             until(lambda: bool(client._submitter._connection._sent))
             process.signal(signal.SIGKILL)
             process.restart()
-            assert waiting.result().answer == "blue"
+            assert waiting.result().prediction == "blue"
     finally:
         process.stop()
 
 
 def test_a_forgotten_client_ends_its_thread(device: str) -> None:
-    assert drlctl.Client(device).infer(INPUTS[0], deadline_s=LIMIT_S).answer == "red"
+    assert drlctl.Client(device).infer(INPUTS[0], deadline_s=LIMIT_S).prediction == "red"
     gc.collect()
     until(lambda: "drlctl client" not in [thread.name for thread in threading.enumerate()])

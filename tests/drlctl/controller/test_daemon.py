@@ -28,7 +28,7 @@ from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ANSWER_LIMIT_S, Asker, DaemonProcess, asker, daemon, run_joined, until
+from tests.drlctl.processes import RESPONSE_LIMIT_S, Asker, DaemonProcess, asker, daemon, run_joined, until
 from tests.envs.profiles import make_observation
 
 pytestmark = pytest.mark.timed
@@ -91,9 +91,9 @@ def test_a_ping_is_answered(peer: Asker) -> None:
 def test_another_valid_message_is_refused(shared: DaemonProcess, peer: Asker) -> None:
     """A message of another type is refused under its own id, and counted."""
     before = shared.metric("drlctl_malformed_total")
-    answer = peer.ask(FitStop(request_id=4, job="j"))
-    assert isinstance(answer, Refused)
-    assert answer.request_id == 4
+    reply = peer.ask(FitStop(request_id=4, job="j"))
+    assert isinstance(reply, Refused)
+    assert reply.request_id == 4
     assert shared.metric("drlctl_malformed_total") == before + 1
 
 
@@ -137,7 +137,7 @@ def test_malformed_messages_are_counted(shared: DaemonProcess, peer: Asker, what
 @pytest.mark.long
 def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_networks(running: DaemonProcess) -> None:
     running.signal(signal.SIGTERM)
-    assert running.process.wait(ANSWER_LIMIT_S) == 0
+    assert running.process.wait(RESPONSE_LIMIT_S) == 0
     with daemon(running.site) as again:
         assert again.ready["policies"] == running.ready["policies"]
         process = psutil.Process(again.process.pid)
@@ -170,4 +170,4 @@ def test_idle_http_connections_do_not_block(shared: DaemonProcess, peer: Asker) 
 @pytest.mark.long
 def test_it_ends_with_its_parent(running: DaemonProcess) -> None:
     running.process.stdin.close()
-    assert running.process.wait(ANSWER_LIMIT_S) == 0
+    assert running.process.wait(RESPONSE_LIMIT_S) == 0

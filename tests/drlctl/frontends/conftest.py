@@ -19,7 +19,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.workflows.modelling.building import add_model
-from tests.drlctl.client.test_right_answers import write_detector
+from tests.drlctl.client.test_correct_responses import write_detector
 from tests.drlctl.monitoring.test_http_status import Healthy
 from tests.drlctl.operate.test_own_models import add, node
 from tests.runtime.node.test_process import serving

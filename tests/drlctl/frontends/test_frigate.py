@@ -96,8 +96,8 @@ def test_only_a_response_that_is_not_exact_has_a_header(device: str, monkeypatch
     infer = Client.infer
 
     def degrade(client: Client, data: Any, **options: Any) -> Any:
-        answer = infer(client, data, **options)
-        return answer if options["exact"] else replace(answer, outcome=replace(answer.outcome, losses="nano"))
+        response = infer(client, data, **options)
+        return response if options["exact"] else replace(response, outcome=replace(response.outcome, losses="nano"))
 
     monkeypatch.setattr(Client, "infer", degrade)
     with detector(device, exact=exact) as plugin:

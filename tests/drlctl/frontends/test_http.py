@@ -112,8 +112,8 @@ def test_curl_gets_boxes_and_a_stream_repeats_them(frontend: str, tmp_path: Path
 
 
 def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
-    status, answer = ask(frontend, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
-    assert (status, answer["outputs"]) == (200, [{"name": "y", "datatype": "FP32", "shape": [1, 3], "data": [5, 2.5, 10]}])
+    status, response = ask(frontend, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
+    assert (status, response["outputs"]) == (200, [{"name": "y", "datatype": "FP32", "shape": [1, 3], "data": [5, 2.5, 10]}])
     file = {"name": "x", "shape": [1], "datatype": "BYTES", "data": [base64.b64encode(as_png(tomato())).decode()]}
     assert ask(frontend, IMAGES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
 
@@ -151,14 +151,14 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_failure_has_its_status_and_reason(frontend: str, name: str) -> None:
     status, text, *request = REFUSED[name]
-    got, answer = ask(frontend, *request)
-    assert (got, text in answer["error"]) == (status, True), answer
+    got, response = ask(frontend, *request)
+    assert (got, text in response["error"]) == (status, True), response
 
 
 def test_outputs_that_are_not_finite_come_with_a_warning(frontend: str) -> None:
-    status, answer = ask(frontend, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
-    assert (status, str(answer["outputs"][0]["data"])) == (200, "[nan, nan, nan]")
-    assert "is not finite" in answer["parameters"]["warning"]
+    status, response = ask(frontend, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
+    assert (status, str(response["outputs"][0]["data"])) == (200, "[nan, nan, nan]")
+    assert "is not finite" in response["parameters"]["warning"]
 
 
 def test_bodies_and_headers_of_unknown_length_are_limited(frontend: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,9 +240,9 @@ REQUESTS = st.fixed_dictionaries(
 @given(st.sampled_from([NUMBERS, IMAGES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
 def test_no_request_gives_status_500(frontend: str, path: str, request: dict[str, Any], binary: bytes) -> None:
     text = json.dumps(request).encode()
-    status, answer = ask(frontend, path, text + binary, {api.JSON_LENGTH: str(len(text))})
-    assert status in (200, 400, 503, 504), answer
-    assert ("error" in answer) == (status != 200)
+    status, response = ask(frontend, path, text + binary, {api.JSON_LENGTH: str(len(text))})
+    assert status in (200, 400, 503, 504), response
+    assert ("error" in response) == (status != 200)
 
 
 @settings(max_examples=100, deadline=None)
@@ -282,7 +282,7 @@ def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, fro
     page.set_input_files("#try input", SEVEN)
     page.wait_for_selector("#answer .share")
     assert page.inner_text("#answer .share span") == "7"
-    assert "Computed on" in page.inner_text("#answer")
+    assert "Computed on" in page.inner_text("#response")
     page.wait_for_selector("#requests button")
     page.goto(f"http://{frontend}/livez")
     with page.expect_response("**/infer") as refused:
@@ -307,7 +307,7 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(running: Any
             running.children[name].kill()
         until(is_on_device, LIMIT_S)
         until(lambda: not is_on_device(), LIMIT_S)
-        assert curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer")["answer"] == "7"
+        assert curl("--data-binary", f"@{SEVEN}", f"{running.ready['page']}/v2/models/digits-cnn/infer")["prediction"] == "7"
         until(lambda: "decisions" in ask_if_json(running.ready["page"], "/status"), LIMIT_S)
 
 

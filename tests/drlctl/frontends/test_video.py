@@ -84,7 +84,7 @@ def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(device: str, 
 
 @pytest.mark.timed
 def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) -> None:
-    """The frames are 250 s apart, and the device repeats an answer for 600 s.  The second file has the same client and stream."""
+    """The frames are 250 s apart, and the device repeats a response for 600 s.  The second file has the same client and stream."""
     path = write_video(tmp_path / "night.mkv", [tomato()] * 5, Fraction(1, 250))
     with Client(device) as client:
         for _ in range(2):
@@ -99,11 +99,11 @@ def test_an_hdr_video_gets_a_warning(tmp_path: Path, transfer: int, is_hdr: bool
 
 
 def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
-    manifest = replace(tiny_manifest(), classes=(), answer="tensors")
-    about = {"answer": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
-    answer = SimpleNamespace(**about, tensors={"depth": np.float32([[1, 2]])})
-    assert report_findings(answer, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
-    assert "outputs" not in report_findings(answer, tiny_manifest())
+    manifest = replace(tiny_manifest(), classes=(), prediction_type="tensors")
+    about = {"prediction_type": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
+    response = SimpleNamespace(**about, tensors={"depth": np.float32([[1, 2]])})
+    assert report_findings(response, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
+    assert "outputs" not in report_findings(response, tiny_manifest())
 
 
 TURNS = {

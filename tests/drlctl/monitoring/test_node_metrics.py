@@ -16,7 +16,7 @@ from drlctl.runtime.core.node_spec import CLOUD, Plan
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
-from tests.drlctl.processes import ANSWER_LIMIT_S, DaemonProcess, page, run_joined, until
+from tests.drlctl.processes import RESPONSE_LIMIT_S, DaemonProcess, page, run_joined, until
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
@@ -144,7 +144,7 @@ def test_a_node_serves_its_pages(running: DaemonProcess) -> None:
         metrics = page(http + "/metrics")[1]
         assert all(f'drlctl_node_requests_total{{result="{result}"}} 0.0' in metrics for result in RESULTS)
         assert "process_cpu_seconds_total" in metrics
-        assert edge.stop(ANSWER_LIMIT_S) == 0
+        assert edge.stop(RESPONSE_LIMIT_S) == 0
 
 
 def test_a_name_cannot_add_a_metric() -> None:

@@ -32,8 +32,8 @@ def systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
 @pytest.mark.slow
 def test_notifications_follow_the_health(systemd: socket.socket) -> None:
     """Nothing before the process is ready, and nothing while its loop hangs."""
-    answers = iter([True, False, False, True])
-    health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(answers, False)))
+    responses = iter([True, False, False, True])
+    health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(responses, False)))
     with notify_systemd(health):
         until(lambda: health.ready.call_count > 2)
     assert not counts_as_started()

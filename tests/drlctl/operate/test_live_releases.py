@@ -1,4 +1,4 @@
-"""A site's releases from its folder to the answers of live nodes, with keys."""
+"""A site's releases from its folder to the replies of live nodes, with keys."""
 
 from __future__ import annotations
 
@@ -127,13 +127,13 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         frontend = stack.enter_context(contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
         device = stack.enter_context(joined(site, "device", controller.address, edge.address, frontend=frontend))
         busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
-        answers: list[tuple[str, str | None]] = []
+        replies: list[tuple[str, str | None]] = []
 
         def ask() -> None:
-            answer = busy.infer(red_image(), deadline_s=30.0)
+            reply = busy.infer(red_image(), deadline_s=30.0)
             with urllib.request.urlopen(f"{frontend.address}/v2/models/net/infer?deadline_s=30", red_image()) as response:
                 over_http = json.load(response)
-            answers.extend([(answer.version, answer.answer), (over_http["model_version"], over_http["answer"])])
+            replies.extend([(reply.version, reply.prediction), (over_http["model_version"], over_http["prediction"])])
 
         def has_asked_and_runs(number: int) -> bool:
             ask()
@@ -143,8 +143,8 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         assert idle.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
         publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct")
         until(lambda: has_asked_and_runs(2), 60.0)
-        assert (answers[0], answers[-1], set(answers)) == ((old.version, "c"), (new.version, "x"), right)
-        assert idle.infer(red_image(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").answer == "x"
+        assert (replies[0], replies[-1], set(replies)) == ((old.version, "c"), (new.version, "x"), right)
+        assert idle.infer(red_image(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").prediction == "x"
         with pytest.raises(InvalidInput):
             busy.infer(red_image(), version=old.version)
 
@@ -152,10 +152,10 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "release 1 runs on 2 of 2 connected nodes")
         assert busy.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
         ask()
-        assert answers[-2:] == [(old.version, "c")] * 2
+        assert replies[-2:] == [(old.version, "c")] * 2
         assert run_here("rollback", "--site", str(site), cwd=site).returncode == 65
     with joined(site, "device", controller.address) as device, Client(device.address, keys=keys) as client:
-        assert client.infer(red_image(), deadline_s=30.0).answer == "c"
+        assert client.infer(red_image(), deadline_s=30.0).prediction == "c"
 
 
 @pytest.mark.long
@@ -389,9 +389,9 @@ def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure
 def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(site: Path, versions: tuple[Built, Built]) -> None:
     store = site.parent / "device"
 
-    def check_start(number: int, answer: str) -> None:
+    def check_start(number: int, reply: str) -> None:
         with joined(site, "device", controller.address) as device, Client(device.address, keys=site / "keys") as client:
-            assert client.infer(red_image(), deadline_s=30.0).answer == answer
+            assert client.infer(red_image(), deadline_s=30.0).prediction == reply
             assert (device.machine.node.get_feature(Releases).view.present, device.machine.node.limits.max_similarity) == (number, 0)
 
     with daemon(site) as controller:
@@ -451,10 +451,10 @@ def test_a_device_without_memory_serves_through_its_edge_and_loads_the_model_onc
 
         def ask() -> tuple[str | None, str]:
             try:
-                answer = client.infer(red_image(), deadline_s=30.0)
+                reply = client.infer(red_image(), deadline_s=30.0)
             except PeerLost as exc:
                 return None, str(exc).rpartition(", and ")[2]
-            return answer.answer, answer.computed_on
+            return reply.prediction, reply.computed_on
 
         until(lambda: ask() == ("c", "edge"), 60.0)
         segments = load_manifest(versions[0].folder).variants["fp32"].segments.values()

@@ -15,8 +15,8 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
-from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
+from drlctl.client.responses import RequestFailed
 from drlctl.operate.status import build_status
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
@@ -75,7 +75,7 @@ def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
 
 
 @pytest.mark.parametrize("behind", ["edge", "cloud"])
-def test_no_answer_is_made_of_two_versions(behind: str) -> None:
+def test_no_reply_is_made_of_two_versions(behind: str) -> None:
     """A node still runs on the old folder.  Decisions that need it are refused, others are answered, and the status names it."""
     old = add()
     new = add((1, 2, 0))
@@ -93,18 +93,18 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         wait_for_all_tiers(session)
         for p, q in combinations_with_replacement(range(end + 1), 2):
             try:
-                answer = client.infer(INPUTS[:1], decision=f"fp32 x0 d{p}-e{q}", deadline_s=30.0)
+                reply = client.infer(INPUTS[:1], decision=f"fp32 x0 d{p}-e{q}", deadline_s=30.0)
             except RequestFailed as exc:
-                answer = exc.answer
+                reply = exc.response
             needs_old = (p if behind == "edge" else q) < end
-            assert (answer.answer, answer.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
-        assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
+            assert (reply.prediction, reply.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
+        assert client.infer(INPUTS[:1], deadline_s=30.0).prediction == "red"
         report = session.status()
         models = client._submitter._models
         stale = replace(models[""], manifest=before)  # as if the client had not noticed a restart of the device
         models[""] = stale
         repeated = client.infer(INPUTS[:1], deadline_s=30.0)
-        assert (repeated.answer, repeated.version) == ("red", after.version)
+        assert (repeated.prediction, repeated.version) == ("red", after.version)
         models[""] = stale
         assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
         assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again

@@ -57,8 +57,8 @@ def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(bundle_path:
 @pytest.mark.timed
 def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, run_here: RunHere) -> None:
     with up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running, Client() as client:
-        answer = client.infer(SEVEN, deadline_s=30)
-        assert (answer.computed_on, answer.outcome.decided_by, answer.emulated) == ("cloud", "policy", False)
+        reply = client.infer(SEVEN, deadline_s=30)
+        assert (reply.computed_on, reply.outcome.decided_by, reply.emulated) == ("cloud", "policy", False)
         running.process.kill()
         until(lambda: all(map(has_ended, running.children.values())), START_LIMIT_S)
         alone = run_here("infer", str(SEVEN), cwd=tmp_path)

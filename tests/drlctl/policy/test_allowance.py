@@ -140,7 +140,7 @@ def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogC
     assert "'pruned'" in warning
 
 
-def test_no_frame_is_skipped_and_no_answer_reused_by_default() -> None:
+def test_no_frame_is_skipped_and_no_response_reused_by_default() -> None:
     topology = scenario_of([]).topology
     assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (None, None, None)
 

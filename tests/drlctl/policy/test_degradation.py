@@ -85,7 +85,7 @@ def test_a_busy_site_degrades_only_as_far_as_it_must_and_recovers(load: float, v
 def test_the_cap_holds_after_every_response_and_is_used() -> None:
     site = DegradingSite("lossy.max_share=0.2")
     site.play(3.0)
-    ended = sorted((answers[0] for answers in site.outcomes.values()), key=lambda answer: answer[0])
+    ended = sorted((responses[0] for responses in site.outcomes.values()), key=lambda response: response[0])
     counts = itertools.accumulate(bool(outcome.losses) for _, outcome in ended if outcome.status == "ok")
     shares = [count / number for number, count in enumerate(counts, 1)]
     assert 0.15 < max(shares) <= 0.2

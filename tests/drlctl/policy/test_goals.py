@@ -65,14 +65,14 @@ class Camera:
 
     def compute(self, out: list[Instruction], shown: int = 0, int8: Callable[[int], int] = int) -> list[Instruction]:
         for job in runs(out):
-            answer, took_s = (int8(shown), 0.004) if job.variant == "int8" else (shown, 0.031)
+            response, took_s = (int8(shown), 0.004) if job.variant == "int8" else (shown, 0.031)
             self.now_s += took_s
             return self.device.handle(
                 computed(
                     job.request_id,
                     self.now_s - took_s,
                     self.now_s,
-                    [np.eye(3, dtype=np.float32)[[answer]] * (2 if job.variant == "int8" else 1)],
+                    [np.eye(3, dtype=np.float32)[[response]] * (2 if job.variant == "int8" else 1)],
                 )
             )
         return []

@@ -84,7 +84,7 @@ def test_a_device_without_an_edge_is_decided_by_the_policy() -> None:
     assert tier_of_request(started(20.0, upstream=False), 1, 0.72) == "device"
 
 
-def test_a_replaced_edge_counts_from_its_first_answer() -> None:
+def test_a_replaced_edge_counts_from_its_first_response() -> None:
     device = started(3.0)
     hear(device, 0.71, edge=0.5)
     assert tier_of_request(device, 1, 0.72) == "edge"

@@ -47,7 +47,7 @@ DESCRIPTIONS = (
 
 
 def measure_freedom(limits: RequestLimits) -> tuple[float, ...]:
-    """What may leave a device, how many answers may change, the traffic of its requests, and whether training may copy examples."""
+    """What may leave a device, how many replies may change, the traffic of its requests, and whether training may copy examples."""
     traffic_bytes = (limits.goals.traffic_bytes or math.inf) if limits.max_similarity else 0.0
     return (
         limits.max_similarity,

@@ -62,8 +62,8 @@ def run_json(*arguments: str) -> Any:
 
 
 def is_offloaded_by_policy(client: Client, model: str = "") -> bool:
-    answer = client.infer(SEVEN, model=model)
-    return answer.outcome.decided_by == "policy" and answer.computed_on != "device"
+    reply = client.infer(SEVEN, model=model)
+    return reply.outcome.decided_by == "policy" and reply.computed_on != "device"
 
 
 @pytest.mark.parametrize("model", MODELS)
@@ -72,14 +72,14 @@ def test_the_policy_of_each_model_follows_the_site_config(client: Client, model:
 
 
 def test_infer_finds_the_device_and_gets_the_deadline_and_the_emulation_of_the_site_config() -> None:
-    answer = run_json("infer", str(SEVEN))
-    assert (answer["answer"], answer["outcome"]["deadline_s"], answer["emulated"]) == ("7", 30.0, True)
+    reply = run_json("infer", str(SEVEN))
+    assert (reply["prediction"], reply["outcome"]["deadline_s"], reply["emulated"]) == ("7", 30.0, True)
     assert "cloud compute" in CliRunner().invoke(app, ["infer", str(SEVEN), "--decision", ON_ALL_TIERS]).stdout
 
 
 def test_the_device_answers_over_http(http: str) -> None:
     with urllib.request.urlopen(f"http://{http}/v2/models/digits-cnn/infer", SEVEN.read_bytes()) as response:
-        assert json.load(response)["answer"] == "7"
+        assert json.load(response)["prediction"] == "7"
 
 
 def test_status_finds_the_nodes_of_this_host_and_their_controller() -> None:
@@ -106,16 +106,16 @@ def test_a_killed_edge_and_controller_start_again(client: Client) -> None:
     assert None not in killed
     for pid in killed:
         psutil.Process(pid).kill()
-    assert client.infer(SEVEN).answer == "7"
+    assert client.infer(SEVEN).prediction == "7"
     until(lambda: list_pids().isdisjoint({None, *killed}), LIMIT_S)
     until(lambda: computes(client, ON_ALL_TIERS), LIMIT_S)
 
 
 def test_limits_are_released_and_rolled_back_while_the_device_goes_on(client: Client) -> None:
-    def count_answers() -> int:
+    def count_responses() -> int:
         return sum(num_requests for *_, num_requests in run_json("status")["processes"]["device"]["decisions"])
 
-    num_before = count_answers()
+    num_before = count_responses()
     assert run_json("release", "--set", "workload.max_similarity=0", "--set", "workload.deadline_s=40")["result"] == "everywhere"
     assert client.infer(SEVEN).computed_on == "device"
     assert client.infer(SEVEN).outcome.deadline_s == 40
@@ -123,4 +123,4 @@ def test_limits_are_released_and_rolled_back_while_the_device_goes_on(client: Cl
         client.infer(SEVEN, decision=ON_ALL_TIERS)
     assert run_json("rollback")["result"] == "everywhere"
     assert computes(client, ON_ALL_TIERS)
-    assert count_answers() >= num_before + 3, "a device that starts again counts from 0"
+    assert count_responses() >= num_before + 3, "a device that starts again counts from 0"

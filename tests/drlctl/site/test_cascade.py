@@ -37,7 +37,7 @@ def test_a_cascade_keeps_its_target(tmp_path: Path, run_here: RunHere, monkeypat
         status, text = page(request)
         assert status == 200, text
         response = json.loads(text)
-        return response["answer"] == str(seed % len(PALETTE)), response["parameters"]
+        return response["prediction"] == str(seed % len(PALETTE)), response["parameters"]
 
     with up(tmp_path, "--model", "net", "--http", http, "--set", "lossy.agreement=0.995"):
         until(lambda: infer()[1]["produced_by"] == "fp32-32, cascade", LIMIT_S)

@@ -61,7 +61,7 @@ def started(folder: Path, *arguments: str) -> Iterator[str]:
         process.join()
 
 
-def assert_answers(device: Path) -> None:
+def assert_responses(device: Path) -> None:
     with Client(format_node_address(device, read_machine(device))) as client:
         assert client.infer(np.float32([[-1, 2, 3]]), deadline_s=LIMIT_S, tensors=True).tensors["y"].tolist() == [[0, 2, 3]]
 
@@ -77,7 +77,7 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
     publish(site, [model], settings=["goals.in_time=0.9"])
     joining = ("join", issue_token(site, "device", 600)[0], "--name", "door", "--listen", free_address(), "--http", "0.0.0.0:0")
     with started(site, "init"), started(device, *joining):
-        assert_answers(device)
+        assert_responses(device)
         until(lambda: any(site.rglob("*.jsonl")) and (device / "ledger.json").exists() and ReleaseFolder(site).state().view.nodes, LIMIT_S)
     return site, device
 
@@ -114,14 +114,14 @@ def test_a_device_needs_only_its_key_and_its_release(folders: tuple[Path, Path])
             if path.name == "own.key":
                 assert_explained(path, output)
             else:
-                assert_answers(device)
+                assert_responses(device)
     with started(site, "init"):
         for _ in damage_each(device, is_of_release):
             with started(device, "join"):
-                assert_answers(device)
+                assert_responses(device)
         (device / "keys/own.key").write_text("")
         with started(device, "join", issue_token(site, "device", 600)[0]):
-            assert_answers(device)
+            assert_responses(device)
 
 
 def test_a_controller_needs_only_its_keys_and_its_release(folders: tuple[Path, Path]) -> None:

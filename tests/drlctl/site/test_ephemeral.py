@@ -170,8 +170,8 @@ def test_a_departed_member_has_no_rights_and_cannot_be_impersonated(site: Virtua
 def test_a_token_cannot_make_its_members_leave(site: VirtualSite) -> None:
     token = make_token(site)
     start_pod(site, "pod", token)
-    answer = site.ask(decode_token(token).key, MembershipQuery(request_id=0, is_leaving=True))
-    assert "not a machine" in answer.message
+    reply = site.ask(decode_token(token).key, MembershipQuery(request_id=0, is_leaving=True))
+    assert "not a machine" in reply.message
 
 
 def test_a_member_returns_only_while_its_token_admits_it(site: VirtualSite) -> None:

@@ -53,19 +53,19 @@ class Site:
     def join(self, token: Token, name: str, key: OwnKey | None = None, claimed: str = "") -> Membership | Refused:
         key = key or OwnKey(generate_seed())
         query = JoinQuery(request_id=7, name=name, key=claimed or key.public, proof=key.sign(to_sign(token.key.public)))
-        answer = self.registry.answer(Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", "")
-        if isinstance(answer, Membership):
-            self.keys[answer.name] = key
-        return answer
+        reply = self.registry.answer(Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", "")
+        if isinstance(reply, Membership):
+            self.keys[reply.name] = key
+        return reply
 
     def start(self, name: str, tier: Tier, source: str = "", place: Place | None = None, is_exact: bool = False) -> Membership:
         """Join if needed, and ask as a running node does."""
         if name not in self.keys:
             self.join(self.token(tier), name)
         query = MembershipQuery(request_id=1, place=place, is_exact=is_exact, number=0)
-        answer = self.registry.answer(Holder(name=name, key=self.keys[name].public, roles=("peer",)), query, name.encode(), source)
-        assert isinstance(answer, Membership)
-        return answer
+        reply = self.registry.answer(Holder(name=name, key=self.keys[name].public, roles=("peer",)), query, name.encode(), source)
+        assert isinstance(reply, Membership)
+        return reply
 
     def roles(self) -> dict[str, tuple[str, ...]]:
         return {holder.name: holder.roles for holder in read_allowed(self.folder / "keys")}
@@ -76,9 +76,9 @@ def site(tmp_path: Path) -> Site:
     return Site(tmp_path / "site")
 
 
-def reason(answer: Membership | Refused) -> str:
-    assert isinstance(answer, Refused), answer
-    return answer.message
+def reason(reply: Membership | Refused) -> str:
+    assert isinstance(reply, Refused), reply
+    return reply.message
 
 
 def peers(membership: Membership | Refused) -> dict[str, tuple[str, ...]]:

@@ -69,7 +69,7 @@ def ask_until(stop: threading.Event, client: Client) -> int:
     """The number of requests, all of which were answered."""
     num_requests = 0
     while not stop.wait(0.05):
-        assert client.infer(SEVEN, deadline_s=DEADLINE_S).answer == "7"
+        assert client.infer(SEVEN, deadline_s=DEADLINE_S).prediction == "7"
         num_requests += 1
     return num_requests
 

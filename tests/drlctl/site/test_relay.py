@@ -15,7 +15,7 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.keys.keyring import Holder
-from drlctl.runtime.messages import DeviceAnswer, DeviceCall, EpisodeStarted
+from drlctl.runtime.messages import DeviceCall, DeviceReply, EpisodeStarted
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.calls import CallAnswerer
@@ -24,7 +24,7 @@ from drlctl.site.relay import Relay
 from tests.drlctl.processes import until
 
 CALL = DeviceCall(request_id=1, device="pi", caller=7)
-ANSWER = DeviceAnswer(request_id=1)
+ANSWER = DeviceReply(request_id=1)
 
 
 class Controller:
@@ -40,7 +40,7 @@ class Controller:
         self.sent.append((peer, from_frames(frames)[0]))
         return True
 
-    def receive(self, name: str, message: DeviceCall | DeviceAnswer) -> None:
+    def receive(self, name: str, message: DeviceCall | DeviceReply) -> None:
         holder = Holder(name=name, key="0" * 64, roles=("peer", "trainer", "operator"), is_self=name == "owner")
         self.relay.forward(self.router, holder, name.encode(), message, to_frames(message))
 
@@ -50,7 +50,7 @@ def test_only_the_owner_calls_and_only_the_called_device_answers() -> None:
     controller.receive("thief", CALL)
     assert "own key" in controller.sent.pop()[1].error
     controller.receive("owner", CALL)
-    controller.receive("thief", DeviceAnswer(request_id=1, error="forged"))
+    controller.receive("thief", DeviceReply(request_id=1, error="forged"))
     controller.receive("pi", ANSWER)
     controller.receive("pi", ANSWER)
     assert controller.sent == [(b"pi", CALL), (b"owner", ANSWER)]
@@ -67,27 +67,27 @@ def answer_calls(*calls: tuple[DeviceCall, np.ndarray]) -> list[Any]:
     with closing(CallAnswerer("", (), lambda: None)) as answerer:
         for call, data in calls:
             answerer.take(call, [data])
-        until(lambda: len(answerer.answers) == len(calls))
-    return [from_frames(frames)[0] for frames in answerer.answers]
+        until(lambda: len(answerer.replies) == len(calls))
+    return [from_frames(frames)[0] for frames in answerer.replies]
 
 
 def test_a_repeated_part_of_an_order_counts_once() -> None:
     data = pack_value(None)
     first = (DeviceCall(request_id=0, device="pi", caller=7, has_more=True), data[:3])
-    assert [answer.error for answer in answer_calls(first, first, (CALL, data[3:]))] == ["", "", ""]
+    assert [reply.error for reply in answer_calls(first, first, (CALL, data[3:]))] == ["", "", ""]
 
 
 @pytest.mark.parametrize(
     ("data", "text"), [(np.ones(9), "cannot decode"), (pack_value([1]), "cannot decode"), (pack_value(StepEpisode(1)), "lost the episode")]
 )
-def test_a_wrong_order_gets_an_error_and_the_next_an_answer(data: np.ndarray, text: str) -> None:
+def test_a_wrong_order_gets_an_error_and_the_next_a_reply(data: np.ndarray, text: str) -> None:
     wrong, right = answer_calls((DeviceCall(request_id=0, device="pi", caller=7), data), (CALL, pack_value(None)))
     assert text in wrong.error
     assert right == ANSWER
 
 
 def test_an_episode_starts_although_an_outage_has_lost_its_first_message(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.envs.live.system.ANSWER_S", 0.05)
+    monkeypatch.setattr("drlctl.envs.live.system.RESPONSE_S", 0.05)
     model = (load_manifest(digits_model), load_sample(digits_model, "test"))
     with (
         Context() as context,

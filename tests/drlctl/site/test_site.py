@@ -58,7 +58,7 @@ def running(home: Path, *arguments: str, **variables: str) -> Iterator[subproces
 def computes(client: Client, decision: str) -> bool:
     """Whether the device answers with this decision."""
     try:
-        return client.infer(SEVEN, decision=decision, deadline_s=10.0).answer == "7"
+        return client.infer(SEVEN, decision=decision, deadline_s=10.0).prediction == "7"
     except DrlctlError:
         return False
 
@@ -73,7 +73,7 @@ def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_of_this_site", [True, False])
 def test_an_unknown_token_does_not_wait_for_the_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_of_this_site: bool) -> None:
-    monkeypatch.setattr("drlctl.site.machine.ANSWER_S", 3600.0)
+    monkeypatch.setattr("drlctl.site.machine.RESPONSE_S", 3600.0)
     monkeypatch.setattr("drlctl.site.machine.GLANCE_S", 0.0)
     monkeypatch.setattr("drlctl.runtime.transport.guard.HANDSHAKE_S", 0.0)
     own = ensure_own_key(tmp_path / "site")

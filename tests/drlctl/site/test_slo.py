@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from drlctl.cli import app
-from drlctl.client.answers import DeadlineMissed, Overloaded
 from drlctl.client.client import Client
+from drlctl.client.responses import DeadlineMissed, Overloaded
 from drlctl.operate.local_site import find_free_port
 from tests.drlctl.processes import until, up
 from tests.drlctl.site.test_site import NO_IMAGE_CODECS, SEVEN
@@ -42,11 +42,11 @@ def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
         said = run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
         assert "warning: SLO infeasible on device" in said
         until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)
-        answer = client.infer(SEVEN)
-        assert (answer.outcome.status, answer.classes[0].name) == ("late", "7")
+        reply = client.infer(SEVEN)
+        assert (reply.outcome.status, reply.classes[0].name) == ("late", "7")
         with urllib.request.urlopen(f"http://{http}/v2/models/digits-cnn/infer", SEVEN.read_bytes()) as response:
             body = json.load(response)
-        assert (body["parameters"]["status"], body["answer"]) == ("late", "7")
+        assert (body["parameters"]["status"], body["prediction"]) == ("late", "7")
         assert "(late)" in run("infer", str(SEVEN))
         assert "3 requests, 3 missed; latency" in run("infer", str(SEVEN), "--rate=50", "--count=3")
         assert "missed: 7 late" in CliRunner().invoke(app, ["status"]).stdout

@@ -35,7 +35,7 @@ def observe(rate_per_s: float, backlog_s: float, deadline_s: float) -> RawState:
 
 
 def test_a_second_costs_a_third_of_the_latency_and_a_share_of_a_worse_answer() -> None:
-    """A miss costs 100, and a slow, wrong answer 3 * 4 + 1 + 3 = 16.  Their geometric mean is 40."""
+    """A miss costs 100, and a slow, wrong prediction 3 * 4 + 1 + 3 = 16.  Their geometric mean is 40."""
     deadline_s = np.array([4.0])
     assert price_delay(WEIGHTS, 100.0, deadline_s) == pytest.approx(1 + 0.2 * 40 / 4)
     assert price_delay(WEIGHTS, 100.0, deadline_s, num_arriving=10.0) == pytest.approx(1 + 8 * 0.2 * 40 / 4)

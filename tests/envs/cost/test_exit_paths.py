@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.action_set import build_action_set
-from drlctl.envs.cost.exit_paths import FACTS, find_right_answers, list_exit_paths
+from drlctl.envs.cost.exit_paths import FACTS, find_correct_predictions, list_exit_paths
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import RawState
@@ -87,10 +87,10 @@ def test_a_codec_takes_time_where_it_is_used_and_saves_bytes(scenario: Scenario)
 def test_a_lossless_codec_keeps_answers(scenario: Scenario) -> None:
     """A codec changes answers only if it is lossy and the activations cross a link."""
     profile = make_rich_profile(scenario)
-    plain = find_right_answers(profile, decision(2, 5), 2, "test")
-    assert (find_right_answers(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain).all()
-    assert not (find_right_answers(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain).all()
-    assert (find_right_answers(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
+    plain = find_correct_predictions(profile, decision(2, 5), 2, "test")
+    assert (find_correct_predictions(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain).all()
+    assert not (find_correct_predictions(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain).all()
+    assert (find_correct_predictions(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
 
 
 @pytest.mark.slow

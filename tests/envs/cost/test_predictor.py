@@ -59,7 +59,7 @@ def test_a_late_acknowledgement_lengthens_the_queue_of_the_uplink() -> None:
 
 @pytest.mark.parametrize(("idle_s", "gap_s", "joules"), [(0.5, 1.0, 1.0), (60.0, 3.0, 6.0), (60.0, 30.0, 20.0 + 0.75)])
 def test_the_radio_by_hand(idle_s: float, gap_s: float, joules: float) -> None:
-    """Sending pays for the tail since the last transmission, at most for one gap between requests, and for the tail until the answer."""
+    """Sending pays for the tail since the last transmission, at most for one gap between requests, and for the tail until the prediction."""
     states = RadioStates(promotion_s=0.25, promotion_watts=3.0, tail_s=10.0, tail_watts=2.0)
     radio = Predictor(msgspec.structs.replace(MODEL, radio_power=RadioPower(states=states)))
     raw = RawState.from_observation(make_observation(radio_idle_s=idle_s, deadline_s=5.0))
@@ -295,7 +295,7 @@ def reference(model: CostModel, index: int, observation: Observation) -> dict[st
         queued_s = max(0.0, uplink.outstanding_bytes / uplink.rate_bytes_per_s - now_s)
         wait_s += queued_s
         now_s += queued_s + model.uplink_bytes[index] / uplink.rate_bytes_per_s + uplink.delay_s + model.overheads.uplink_s
-        back_s += uplink.expect_answer_s(observation.answer_bytes) + uplink.delay_s
+        back_s += uplink.expect_response_s(observation.response_bytes) + uplink.delay_s
     if p < q:
         queued_s = max(0.0, edge.backlog_s - now_s)
         wait_s += queued_s
@@ -307,7 +307,7 @@ def reference(model: CostModel, index: int, observation: Observation) -> dict[st
         queued_s = max(0.0, cloud.backlog_s - now_s)
         wait_s += queued_s
         now_s += queued_s + model.cloud_s[index]
-        back_s += wan.expect_answer_s(observation.answer_bytes) + wan.delay_s
+        back_s += wan.expect_response_s(observation.response_bytes) + wan.delay_s
     return {"latency_s": model.overheads.base_s + now_s + back_s, "wait_s": wait_s}
 
 

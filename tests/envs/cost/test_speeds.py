@@ -10,7 +10,7 @@ from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds, fit_to_spe
 from drlctl.envs.scenario import Techniques, load_scenario
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import TIERS, NodeTelemetry, Speed, Tier
-from drlctl.runtime.profiling.reference import NUM_UNKNOWN_ANSWERS, build_manifest_profile
+from drlctl.runtime.profiling.reference import NUM_UNKNOWN_PREDICTIONS, build_manifest_profile
 from tests.envs.profiles import with_techniques
 from tests.runtime.protocol_helpers import tiny_manifest
 
@@ -30,7 +30,7 @@ def test_each_stage_has_its_own_speed_and_a_head_that_of_its_stage() -> None:
 @pytest.mark.parametrize("tier", TIERS)
 @pytest.mark.parametrize("speed", [UNEVEN, replace(UNEVEN, parts_factor=20.0)])
 def test_a_policy_for_other_machines_predicts_as_the_profile_of_these(tier: Tier, speed: Speed) -> None:
-    exit_taken = {"validation": "01" * (NUM_UNKNOWN_ANSWERS // 2)}
+    exit_taken = {"validation": "01" * (NUM_UNKNOWN_PREDICTIONS // 2)}
     reference = replace(REFERENCE, variants={"fp32": replace(REFERENCE.variants["fp32"], exit_taken=exit_taken)})
     scenario = with_techniques(SCENARIO, Techniques(early_exit=True))
     other = TierSpeed(Speed((("fp32", 3.0),), stage_percents=(("fp32", (10, 40, 250)),)))

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.envs.cost.exit_paths import find_right_answers
+from drlctl.envs.cost.exit_paths import find_correct_predictions
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.scenario import load_scenario
@@ -24,7 +24,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
-from tests.runtime.models.answering_networks import unlabelled_images
+from tests.runtime.models.output_networks import unlabelled_images
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 SEED = 5
@@ -43,9 +43,9 @@ def play(system: System, decision: Decision) -> list[Outcome]:
 
 
 def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None:
-    """Live systems and simulators find the same answers right that the profile has, with and without a lossy codec."""
-    options = msgspec.structs.replace(unlabelled_images(tmp_path / "images"), settings=Settings(answer="map"))
-    directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
+    """Live systems and simulators find the same predictions right that the profile has, with and without a lossy codec."""
+    options = msgspec.structs.replace(unlabelled_images(tmp_path / "images"), settings=Settings(prediction_type="map"))
+    directory = build_spec(add_spec("tests.runtime.models.output_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)
     workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0)
@@ -58,7 +58,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
             for codec in ("identity", CODEC):
                 decision = Decision(model=manifest.model, variant="fp32", cuts=(1, manifest.num_stages), exit=0, codec=codec)
                 requests = draw_requests(workload, SEED, len(examples.labels))
-                expected = find_right_answers(profile, decision, 0, "test")[requests.example].astype(bool).tolist()
+                expected = find_correct_predictions(profile, decision, 0, "test")[requests.example].astype(bool).tolist()
                 assert [[outcome.correct for outcome in play(system, decision)] for system in systems] == [expected] * 2
     whole, sparse = (profile.variants["fp32"].correct["test"], profile.variants["fp32"].codecs[CODEC].correct["test"])
     assert set(whole[0]) == {"1"}

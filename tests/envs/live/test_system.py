@@ -81,7 +81,7 @@ def test_the_system_goes_on_while_the_agent_thinks(live: LiveSystem) -> None:
     """If the agent decides too late, the device uses its fallback, and these requests count as well."""
     step = live.reset(3)
     outcomes = list(step.outcomes)
-    wait_until(lambda: len(outcomes) + len(live._ended) >= 5, "five answers without a decision")
+    wait_until(lambda: len(outcomes) + len(live._ended) >= 5, "five predictions without a decision")
     while step.observation is not None:
         step = live.execute(Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2))
         outcomes += step.outcomes

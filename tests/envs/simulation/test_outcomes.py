@@ -109,7 +109,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
             RawState.from_observation(observation), 0, request_id=observation.request_id, model=observation.model,
             at_s=observation.at_s, device_num_waiting=observation.nodes[0].num_waiting,
         )  # fmt: skip
-        assert again == msgspec.structs.replace(observation, route="", answer_bytes=1)
+        assert again == msgspec.structs.replace(observation, route="", response_bytes=1)
 
 
 @pytest.mark.slow
@@ -133,8 +133,8 @@ def test_a_device_that_only_encodes_is_used() -> None:
 
 
 @pytest.mark.parametrize(("latency_s", "miss"), [(0.2, 0.0), (0.2 + 1e-12, 0.0), (0.2005, 1.0)])
-def test_an_answer_that_comes_late_is_a_miss(latency_s: float, miss: float) -> None:
-    """A late answer counts as a missed deadline, not as an error."""
+def test_a_prediction_that_comes_late_is_a_miss(latency_s: float, miss: float) -> None:
+    """A late prediction counts as a missed deadline, not as an error."""
     outcome = Outcome(request_id=0, status="ok", latency_s=latency_s, deadline_s=0.2, correct=True)
     terms = compute_cost_terms(Objective(), outcome)
     assert (terms["miss"], terms["error"]) == (miss, 0.0)

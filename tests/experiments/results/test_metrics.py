@@ -67,7 +67,7 @@ def _flat(value: object, path: str = "") -> dict[str, object]:
 
 
 def test_accuracy_has_one_meaning() -> None:
-    """Accuracy is the share of correct answers among all requests, in all commands."""
+    """Accuracy is the share of correct predictions among all requests, in all commands."""
     every = [make_record(request_id=index) for index in range(10)]
     half = [make_record(request_id=index, status="deadline", correct=None) if index % 2 else every[index] for index in range(10)]
     assert (
@@ -81,8 +81,8 @@ def test_accuracy_has_one_meaning() -> None:
     assert change.mean == 0.5
 
 
-def test_accuracy_needs_labels_of_the_answers() -> None:
-    """Without labels there is no accuracy, and without answers it is 0."""
+def test_accuracy_needs_labels_of_the_predictions() -> None:
+    """Without labels there is no accuracy, and without predictions it is 0."""
     unlabelled, failed = make_record(correct=None), make_record(request_id=1, status="overload", correct=None)
     assert compute_accuracy(tabulate_records([unlabelled, failed])) is None
     assert compute_accuracy(tabulate_records([failed])) == 0.0

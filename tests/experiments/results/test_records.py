@@ -111,8 +111,8 @@ def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
     assert len(records) > 5
 
 
-def test_missed_is_no_answer_by_the_deadline() -> None:
-    """A late answer is a missed deadline, but no failure."""
+def test_missed_is_no_prediction_by_the_deadline() -> None:
+    """A late prediction is a missed deadline, but no failure."""
     assert not make_record().missed
     assert make_record(status="overload").missed
     assert make_record(status="overload").failed

@@ -296,10 +296,10 @@ def test_records_have_predictions() -> None:
 
 
 def test_records_say_what_was_reused() -> None:
-    """Records of reused answers have their kind and tier, and no predicted latency."""
+    """Records of reused predictions have their kind and tier, and no predicted latency."""
 
     class Reusing(QueueSystem):
-        """Every answer comes from the cloud's cache."""
+        """Every prediction comes from the cloud's cache."""
 
         def _ended(self, now_s: float) -> tuple[Outcome, ...]:
             reused = {"exit": 1, "reused": "cache-exact", "reused_at": "cloud"}

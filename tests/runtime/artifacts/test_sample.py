@@ -30,7 +30,7 @@ def test_they_are_spread_over_the_split(count: int) -> None:
 
 
 def test_images_and_results_belong_together(tmp_path: Path) -> None:
-    """Images, labels and recorded answers belong to the same examples."""
+    """Images, labels and recorded predictions belong to the same examples."""
     count = 2 * MAX_SAMPLE + 7
     numbers = np.arange(count)
     examples = Examples(images=numbers.reshape(-1, 1, 1).astype(np.int64), labels=numbers)

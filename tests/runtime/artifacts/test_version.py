@@ -21,7 +21,7 @@ def with_variant(**changes: Any) -> Manifest:
     return replace(TINY, variants={"fp32": replace(TINY.variants["fp32"], **changes)})
 
 
-def test_everything_that_decides_the_answer_counts() -> None:
+def test_everything_that_decides_the_prediction_counts() -> None:
     """Files, class names, preprocessing, the meaning of outputs and thresholds each give another version."""
     changed = [
         with_variant(segments={"0-1": SegmentFile(path="0-1.onnx", sha256="0" * 64, num_bytes=1)}),
@@ -29,7 +29,7 @@ def test_everything_that_decides_the_answer_counts() -> None:
         with_variant(exit_thresholds=(0.5,)),
         replace(TINY, classes=("c", "b", "a")),
         replace(TINY, images=ImageInput(resize=4)),
-        replace(TINY, answer="embedding"),
+        replace(TINY, prediction_type="embedding"),
     ]
     assert len({manifest.version for manifest in [TINY, *changed]}) == 1 + len(changed)
 

@@ -119,10 +119,10 @@ def test_an_episode_drops_its_own_clients_requests_only() -> None:
     assert sent(cloud.handle(received(begun, at_s=1.1, peer=b"edge")), "down") == [EpisodeStarted(seed=1, client=begun.client)]
     done = cloud.handle(computed(1, 1.0, 1.2, [LOGITS]))
     assert runs(done) == [], "B's request waited in the cloud"
-    (answer,) = sent(done, "down")
-    assert isinstance(answer, Result)
-    assert (answer.request_id, answer.client) == (1, first.client)
-    assert [type(message) for message in messages_to(edge.handle(received(answer, [LOGITS], at_s=1.3, source="up")), A)] == [Result]
+    (response,) = sent(done, "down")
+    assert isinstance(response, Result)
+    assert (response.request_id, response.client) == (1, first.client)
+    assert [type(message) for message in messages_to(edge.handle(received(response, [LOGITS], at_s=1.3, source="up")), A)] == [Result]
     assert [type(message) for message in messages_to(edge.handle(computed(2, 1.0, 1.3, [LOGITS])), A)] == [Result]
     assert edge.handle(tick(9.0))
     assert edge.node.counters["results"] == 2
@@ -169,7 +169,7 @@ def test_shared_state_begins_anew_when_nobody_else_is_present() -> None:
 
 
 def test_clients_may_use_the_same_ids() -> None:
-    """Clients that use the same id get their own answers."""
+    """Clients that use the same id get their own responses."""
     edge = make_node()
     sent_work = {peer: work(7, 1.0, (0, 3), 0, peer=peer) for peer in (A, B)}
     (first,) = [run for event in sent_work.values() for run in runs(edge.handle(event))]
@@ -189,8 +189,8 @@ def test_upstream_nodes_distinguish_equal_ids() -> None:
     works = [passed_up(edge.handle(work(7, 1.0, (0, 0), 0, peer=peer)))[0] for peer in (A, B)]
     assert [message.request_id for message in works] == [7, 7]
     for peer, message in zip((B, A), reversed(works), strict=True):
-        answer = Failure(request_id=7, client=message.client, status="internal", message="no")
-        out = edge.handle(received(answer, at_s=1.1, source="up"))
+        response = Failure(request_id=7, client=message.client, status="internal", message="no")
+        out = edge.handle(received(response, at_s=1.1, source="up"))
         assert messages_to(out, peer) == [Failure(request_id=7, status="internal", message="no")]
 
 
@@ -208,7 +208,7 @@ def pong_of(node: Machine) -> object:
 @pytest.mark.parametrize("ticks", [(), (1.2,), (1.1, 1.2, 1.25)], ids=["no tick", "one at the deadline", "several"])
 @pytest.mark.parametrize(("at_s", "status"), [(1.2 - 1e-9, "ok"), (1.2, "deadline"), (1.3, "deadline")])
 @pytest.mark.parametrize("cuts", [(3, 3), (0, 3)], ids=["computed here", "answered above"])
-def test_an_answer_after_its_deadline_is_late(cuts: tuple[int, int], at_s: float, status: str, ticks: tuple[float, ...]) -> None:
+def test_a_response_after_its_deadline_is_late(cuts: tuple[int, int], at_s: float, status: str, ticks: tuple[float, ...]) -> None:
     """A result after the deadline fails the request, and the client gets one outcome."""
     device = make_device()
     device.handle(submit(1, 1.0, decision(cuts), deadline_s=1.2 - 1.0))
@@ -224,15 +224,15 @@ def test_an_answer_after_its_deadline_is_late(cuts: tuple[int, int], at_s: float
 
 
 @pytest.mark.parametrize(("at_s", "expected"), [(1.2 - 1e-9, Result), (1.2, Failure)])
-def test_a_node_sends_no_answer_after_the_budget(at_s: float, expected: type) -> None:
+def test_a_node_sends_no_response_after_the_budget(at_s: float, expected: type) -> None:
     """An edge returns no result after the request's time budget."""
     for cuts in ((0, 3), (0, 0)):
         edge = make_node()
         edge.handle(work(1, 1.0, cuts, 0, budget_s=1.2 - 1.0))
         result = received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up")
-        (answer,) = sent(edge.handle(computed(1, 1.0, at_s, [LOGITS]) if cuts == (0, 3) else result), "down")
-        assert isinstance(answer, expected)
-        assert isinstance(answer, Result) or answer.status == "deadline"
+        (response,) = sent(edge.handle(computed(1, 1.0, at_s, [LOGITS]) if cuts == (0, 3) else result), "down")
+        assert isinstance(response, expected)
+        assert isinstance(response, Result) or response.status == "deadline"
 
 
 # ---------------------------------------------------------------- table of clients

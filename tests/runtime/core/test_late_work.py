@@ -104,4 +104,4 @@ def test_an_overloaded_site_makes_progress_when_every_request_is_late(
     for _ in range(60):
         site.request(slo_s, grace_s=2.0)
         site.wait(slowdown * JOB_S / 3)
-    assert sum(answers[0][1].status == "late" for answers in site.outcomes.values()) >= 12
+    assert sum(responses[0][1].status == "late" for responses in site.outcomes.values()) >= 12

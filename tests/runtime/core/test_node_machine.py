@@ -54,9 +54,9 @@ def test_work_is_computed_and_answered() -> None:
     assert sent(out, "down") == []
     (run,) = runs(out)
     assert (run.start, run.stop, run.exit) == (1, 3, 1)
-    (answer,) = sent(edge.handle(computed(7, 1.1, 1.3, [LOGITS])), "down")
-    assert isinstance(answer, Result)
-    (span,) = answer.spans
+    (response,) = sent(edge.handle(computed(7, 1.1, 1.3, [LOGITS])), "down")
+    assert isinstance(response, Result)
+    (span,) = response.spans
     assert (span.queue_s, span.compute_s, span.dwell_s) == pytest.approx((0.1, 0.2, 0.3))
 
 
@@ -223,7 +223,7 @@ def test_a_late_result_is_counted_not_answered() -> None:
 
 
 def test_pong_carries_own_and_upper_telemetry_aged() -> None:
-    """The answer to a ping has this node's report, and the upstream ones with their ages."""
+    """The response to a ping has this node's report, and the upstream ones with their ages."""
     edge = make_node()
     (pong,) = sent(edge.handle(received(Ping(sequence=3), at_s=1.1)), "down")
     assert isinstance(pong, Pong)
@@ -283,13 +283,13 @@ def test_only_upstream_nodes_can_answer(message: Message) -> None:
     assert edge.handle(received(message, tensors, at_s=1.1, peer=b"stranger")) == []
     assert edge.node.collect_telemetry(1.1) == known
     assert edge.node.counters["unexpected"] == 1
-    answer = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
-    assert isinstance(only(sent(answer, "down"), Result), Result)
+    response = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
+    assert isinstance(only(sent(response, "down"), Result), Result)
 
 
 @pytest.mark.parametrize("late", [Result(request_id=7, exit=1, spans=(Span(),)), Failure(request_id=7, status="overload", message="")])
-def test_a_late_answer_does_not_end_a_newer_request(late: Result | Failure) -> None:
-    """A late answer does not end a newer request with the same id."""
+def test_a_late_response_does_not_end_a_newer_request(late: Result | Failure) -> None:
+    """A late response does not end a newer request with the same id."""
     edge = make_node()
     edge.handle(work(7, 1.0, (0, 0), 0, budget_s=0.1))
     edge.handle(tick(1.2))
@@ -330,7 +330,7 @@ def test_an_ended_request_causes_no_tick() -> None:
 
 
 def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its sender gets a failure, or is cut off if its message has no answer. Then the node goes on."""
+    """Its sender gets a failure, or is cut off if its message has no response. Then the node goes on."""
     edge = make_node()
 
     def broken(*arguments: object) -> None:
@@ -339,10 +339,10 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
     with monkeypatch.context() as patch:
         patch.setattr(edge.node, "status", broken)
         patch.setattr(edge.node.down, "register", broken)
-        note, *answer = edge.handle(received(StatusQuery(request_id=3), at_s=1.0))
+        note, *response = edge.handle(received(StatusQuery(request_id=3), at_s=1.0))
         assert isinstance(note, Note)
         assert (note.level, note.details["event"], note.details["error"]) == ("error", "StatusQuery", "ZeroDivisionError: ")
-        (failure,) = sent(answer, "down")
+        (failure,) = sent(response, "down")
         assert isinstance(failure, Failure)
         assert (failure.request_id, failure.status) == (3, "internal")
         assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"downstream"))[1:] == [CutOff(peer=b"downstream")]

@@ -41,22 +41,22 @@ STEPS = st.lists(
 
 
 def answered(out: list[Instruction]) -> list[bytes]:
-    """The clients that got an answer."""
+    """The clients that got a response."""
     down = [item for item in out if isinstance(item, Send) and item.target == "down"]
     return [item.peer for item in down if isinstance(from_frames(item.frames)[0], Outcome | Result | Failure)]
 
 
 class ServedNode:
-    """A node, its worker, and the answers to each client."""
+    """A node, its worker, and the responses to each client."""
 
     def __init__(self, node: Machine) -> None:
         self.node = node
         self.running: Run | None = None
-        self.answers: Counter[bytes] = Counter()
+        self.responses: Counter[bytes] = Counter()
 
     def handle(self, event: Event) -> None:
         out = self.node.handle(event)
-        self.answers.update(answered(out))
+        self.responses.update(answered(out))
         for run in runs(out):
             assert self.running is None, "the worker does one thing at a time"
             self.running = run
@@ -72,8 +72,8 @@ class ServedNode:
 @pytest.mark.slow
 @pytest.mark.parametrize("tier", ["device", "edge"])
 @given(steps=STEPS)
-def test_every_request_has_one_answer(tier: str, steps: list[tuple[object, ...]]) -> None:
-    """Clients that share ids get exactly one answer to each request."""
+def test_every_request_has_one_response(tier: str, steps: list[tuple[object, ...]]) -> None:
+    """Clients that share ids get exactly one response to each request."""
     served = ServedNode(make_device() if tier == "device" else make_node("edge"))
     at_s, requests = 1.0, []
     for kind, *rest in steps:
@@ -95,7 +95,7 @@ def test_every_request_has_one_answer(tier: str, steps: list[tuple[object, ...]]
             served.handle(tick(at_s))
     served.handle(tick(at_s + 1.0))
     served.done(at_s + 1.0)
-    assert served.answers == Counter(requests)
+    assert served.responses == Counter(requests)
 
 
 def test_an_expired_job_does_not_end_another_request_of_its_id() -> None:

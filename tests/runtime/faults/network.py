@@ -226,7 +226,7 @@ class Network:
 
     def _decide(self, sender: Process, observation: Observation) -> None:
         if self.deciding_s is not None:
-            answer = Decided(request_id=observation.request_id, decision=self.rng.choice(DECISIONS))
+            response = Decided(request_id=observation.request_id, decision=self.rng.choice(DECISIONS))
             if self.rng.random() < 0.1:
-                answer = Decided(request_id=observation.request_id, decision=decision((0, 99)))
-            self.clock.at(self.clock.now_s + self.deciding_s, self._deliver, sender, "down", CLIENT, to_frames(answer))
+                response = Decided(request_id=observation.request_id, decision=decision((0, 99)))
+            self.clock.at(self.clock.now_s + self.deciding_s, self._deliver, sender, "down", CLIENT, to_frames(response))

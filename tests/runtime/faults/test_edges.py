@@ -81,7 +81,7 @@ class Edges(Network):
             )
 
     def statuses(self) -> Counter[str]:
-        return Counter(outcome.status for answers in self.outcomes.values() for _, outcome in answers)
+        return Counter(outcome.status for responses in self.outcomes.values() for _, outcome in responses)
 
     def results(self, name: str) -> int:
         return self.processes[name].machine.node.counters["results"]
@@ -299,12 +299,12 @@ def test_an_episode_starts_although_the_home_edge_has_just_gone() -> None:
     network = Edges(0, routing="price")
     network.wait(1)
     network.cut.add(frozenset({DEVICE, EDGE}))
-    answers = []
+    responses = []
     send = network.send
-    network.send = lambda sender, one: answers.append(one.message) if one.peer == b"evaluation" else send(sender, one)
+    network.send = lambda sender, one: responses.append(one.message) if one.peer == b"evaluation" else send(sender, one)
     network.processes[DEVICE].receive("down", b"evaluation", StartEpisode(seed=7, starts_in_s=0.1))
     network.wait(4)
-    assert answers == [EpisodeStarted(seed=7)]
+    assert responses == [EpisodeStarted(seed=7)]
 
 
 @pytest.mark.parametrize("status", ["overload", "internal"])
@@ -325,5 +325,5 @@ def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> Non
         network.submit(request_id, None, 2.0)
         network.wait(0.5)
     assert network.statuses() == {"ok": 30}
-    outcomes = [outcome for answers in network.outcomes.values() for _, outcome in answers]
+    outcomes = [outcome for responses in network.outcomes.values() for _, outcome in responses]
     assert {one.decision.cuts for one in outcomes if one.first_decision and one.first_decision.cuts[1] == 3} == {(0, 3)}

@@ -1,4 +1,4 @@
-"""Simulation test: whatever fails, each request gets exactly one answer in time, and the nodes find each other again."""
+"""Simulation test: whatever fails, each request gets exactly one response in time, and the nodes find each other again."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.runtime.protocol_helpers import decision
 
 REQUESTS, EPISODE_S, LONGEST_FAULT_S, BACK_S = 30, 1.0, 0.5, 1.0
 LATE_S = 0.01
-"""Time after the deadline in which the answer must be there."""
+"""Time after the deadline in which the response must be there."""
 
 
 def break_something(network: Network) -> None:
@@ -64,11 +64,11 @@ def test_every_request_is_answered_once_and_in_time(group: int) -> None:
     for seed in range(25 * group, 25 * (group + 1)):
         network = simulate(seed)
         for request_id, (sent_at_s, submit, device) in network.sent.items():
-            answers = network.outcomes[request_id]
-            assert len(answers) <= 1, f"seed {seed}: request {request_id} was answered {len(answers)} times"
+            responses = network.outcomes[request_id]
+            assert len(responses) <= 1, f"seed {seed}: request {request_id} was answered {len(responses)} times"
             if device.alive:
-                assert answers, f"seed {seed}: request {request_id} was not answered"
-                assert answers[0][0] <= sent_at_s + submit.deadline_s + LATE_S, f"seed {seed}: request {request_id} was answered late"
+                assert responses, f"seed {seed}: request {request_id} was not answered"
+                assert responses[0][0] <= sent_at_s + submit.deadline_s + LATE_S, f"seed {seed}: request {request_id} was answered late"
         last = [network.outcomes[REQUESTS + number][0][1] for number in range(3)]
         assert [outcome.status for outcome in last] == ["ok"] * 3, f"seed {seed}: {last}"
         used = [process.machine.node.pipeline.usage.get_usage("") for process in network.processes.values()]
@@ -92,10 +92,10 @@ def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
         held = {each.submit.request_id for each in network.processes[DEVICE].machine.requests.values() if each.options and name == EDGE}
         clock.run(clock.now_s + 0.4)
         for request_id, (sent_at_s, _, _) in network.sent.items():
-            answers = network.outcomes[request_id]
+            responses = network.outcomes[request_id]
             if sent_at_s < stop_at_s and request_id not in held:
-                assert [outcome.status for _, outcome in answers] == ["ok"], f"seed {seed}: request {request_id}"
-            for answered_at_s, outcome in answers:
+                assert [outcome.status for _, outcome in responses] == ["ok"], f"seed {seed}: request {request_id}"
+            for answered_at_s, outcome in responses:
                 assert outcome.status == "ok" or (
                     outcome.status == "peer_lost" and answered_at_s < max(sent_at_s + 0.01, stop_at_s + 0.021)
                 )
@@ -115,5 +115,5 @@ def test_the_faults_are_felt() -> None:
     """Without faults every request with enough time succeeds; with them, some fail for each reason."""
     statuses: Counter[str] = Counter()
     for seed in range(8):
-        statuses.update(answers[0][1].status for answers in simulate(seed).outcomes.values() if answers)
+        statuses.update(responses[0][1].status for responses in simulate(seed).outcomes.values() if responses)
     assert {"ok", "deadline", "peer_lost"} <= set(statuses)

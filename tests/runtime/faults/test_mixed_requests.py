@@ -76,9 +76,9 @@ def test_every_request_ends_once_by_its_timeout_and_leaves_nothing_behind(group:
         network, cancelled = simulate(seed)
         statuses += network.statuses()
         for request_id, (sent_at_s, submit, device) in network.sent.items():
-            answers = network.outcomes[request_id]
-            assert (device.alive and request_id not in cancelled) <= len(answers) <= 1, f"seed {seed}: request {request_id}"
-            for at_s, outcome in answers:
+            responses = network.outcomes[request_id]
+            assert (device.alive and request_id not in cancelled) <= len(responses) <= 1, f"seed {seed}: request {request_id}"
+            for at_s, outcome in responses:
                 limit_s = submit.deadline_s if outcome.status == "ok" else submit.timeout_s
                 assert at_s - sent_at_s <= limit_s + 1e-9, f"seed {seed}: {outcome}"
                 assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s, abs=1e-9), f"seed {seed}: {outcome}"

@@ -30,7 +30,7 @@ from tests.runtime.models.onnx_files import arrays, write
 pytestmark = pytest.mark.slow
 X = np.float32([[11, 12, 13]])
 MARK = np.float32(1.00001)
-"""The server's answers differ by this factor, which is within the tolerance and shows who has computed."""
+"""The server's predictions differ by this factor, which is within the tolerance and shows who has computed."""
 
 
 def encode(values: np.ndarray, **changes: Any) -> bytes:
@@ -119,7 +119,7 @@ def server() -> Iterator[Server]:
 @pytest.fixture
 def engine(model: Path, server: Server) -> Engine:
     engine = Engine(model, backend=BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"}))
-    assert not is_remote(engine), "an empty answer proves nothing"
+    assert not is_remote(engine), "an empty prediction proves nothing"
     engine.check()
     assert is_remote(engine), engine.fallback
     return engine
@@ -130,7 +130,7 @@ def run(engine: Engine, x: np.ndarray) -> np.ndarray:
 
 
 def is_remote(engine: Engine, x: np.ndarray = X) -> bool:
-    """Whether the server has answered.  The answer must be right in any case."""
+    """Whether the server has answered.  The prediction must be right in any case."""
     y = run(engine, x)
     np.testing.assert_allclose(y, x - 10, rtol=1e-4)
     return not np.array_equal(y, x - 10, equal_nan=True)
@@ -192,7 +192,7 @@ def test_a_server_that_ends_each_connection_is_compared_before_each_request(engi
     assert not is_remote(engine)
 
 
-def test_an_answer_that_hangs_on_rounding_does_not_count_against_the_server(engine: Engine, server: Server) -> None:
+def test_a_prediction_that_hangs_on_rounding_does_not_count_against_the_server(engine: Engine, server: Server) -> None:
     server.reply = lambda y: encode(y + 1e-5)
     run(engine, np.float32([[10.001] * 3]))
     engine.check()

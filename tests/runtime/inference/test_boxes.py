@@ -1,4 +1,4 @@
-"""Tests of the objects in a detector's answer."""
+"""Tests of the objects in a detector's prediction."""
 
 from __future__ import annotations
 

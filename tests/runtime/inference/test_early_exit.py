@@ -31,7 +31,7 @@ def cases(draw: st.DrawFn, num_exits: st.SearchStrategy[int], max_examples: int 
 
 
 def evaluate(entropies: np.ndarray, correct: np.ndarray, costs: list[float], thresholds: tuple[float, ...]) -> tuple[float, int]:
-    """(total cost, number of correct answers) of a policy."""
+    """(total cost, number of correct predictions) of a policy."""
     taken = take_exits(entropies, thresholds)
     return float(np.array(costs)[taken].sum()), int(correct[taken, np.arange(len(taken))].sum())
 

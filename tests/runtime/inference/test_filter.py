@@ -17,11 +17,11 @@ def frame(level: int) -> np.ndarray:
     return np.full((16, 16), level, dtype=np.float32)
 
 
-def run(filter_: StreamFilter[str], image: np.ndarray, at_s: float, answer: str) -> FilterResult:
+def run(filter_: StreamFilter[str], image: np.ndarray, at_s: float, prediction: str) -> FilterResult:
     """Check a frame, and process it if it is not skipped."""
     result = filter_.check(image, at_s)
     if not result.skip:
-        filter_.record_answer(result, answer)
+        filter_.record_response(result, prediction)
     return result
 
 
@@ -40,7 +40,7 @@ def test_results_by_hand() -> None:
     steps = [(100, 0.0, "first"), (104, 0.4, "unchanged"), (105, 0.6, "changed"), (103, 1.5, "unchanged"), (105, 1.6, "stale")]
     for level, at_s, reason in steps:
         assert run(filter_, frame(level), at_s, str(level)).reason == reason
-    assert filter_.answer == "105"
+    assert filter_.prediction == "105"
 
 
 def test_slow_change_is_seen_in_the_end() -> None:
@@ -56,14 +56,14 @@ def test_the_default_skips_nothing() -> None:
     assert [run(filter_, frame(7), at_s, "a").skip for at_s in (0.0, 0.1, 0.2)] == [False] * 3
 
 
-def test_frames_without_their_answer_yet_are_no_reference() -> None:
-    """A frame without an answer is no reference, and a late answer does not replace a newer one."""
+def test_frames_without_their_prediction_yet_are_no_reference() -> None:
+    """A frame without a prediction is no reference, and a late prediction does not replace a newer one."""
     filter_: StreamFilter[str] = StreamFilter(FilterConfig(threshold=5.0))
     first, second = filter_.check(frame(0), 0.0), filter_.check(frame(0), 0.1)
     assert (first.reason, second.reason) == ("first", "first")
-    filter_.record_answer(second, "second")
-    filter_.record_answer(first, "first")
-    assert filter_.answer == "second"
+    filter_.record_response(second, "second")
+    filter_.record_response(first, "first")
+    assert filter_.prediction == "second"
 
 
 def test_another_frame_size_starts_anew() -> None:
@@ -84,11 +84,11 @@ def test_skipped_frames_are_like_a_young_processed_one(steps: list[tuple[int, fl
         at_s += later_s
         result = filter_.check(frame(level), at_s)
         if result.skip:
-            assert filter_.answer is not None
-            assert abs(filter_.answer[0] - level) < threshold
-            assert at_s - filter_.answer[1] < max_age_s
+            assert filter_.prediction is not None
+            assert abs(filter_.prediction[0] - level) < threshold
+            assert at_s - filter_.prediction[1] < max_age_s
         else:
-            filter_.record_answer(result, (level, at_s))
+            filter_.record_response(result, (level, at_s))
 
 
 @pytest.mark.parametrize("wrong", [{"threshold": -1.0}, {"max_age_s": 0.0}, {"side": 0}, {"threshold": float("nan")}, {"measure": "x"}])

@@ -1,4 +1,4 @@
-"""Tests of the quality of answers, with scores computed by hand."""
+"""Tests of the quality of predictions, with scores computed by hand."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_lowest_iou_by_hand() -> None:
 @pytest.mark.parametrize("shape", [(1, 84, 8400), (1, 5, 64), (1, 5, 1)])
 @pytest.mark.parametrize("axes", [(0, 1, 2), (0, 2, 1)])
 def test_zeroed_scores_count_beside_positions_in_pixels(shape: tuple[int, ...], axes: tuple[int, ...]) -> None:
-    """Both for an answer of unknown meaning, and in the comparison of cuts and providers."""
+    """Both for a prediction of unknown meaning, and in the comparison of cuts and providers."""
     output = np.random.default_rng(0).uniform(0.01, 0.02, shape)
     output[:, :4] *= 30_000
     zeroed = output * (output > 1)
@@ -41,11 +41,11 @@ def test_similarities_by_hand() -> None:
     assert score_relative_error(4 * expected, expected) == 0
 
 
-def test_classes_in_the_answer_are_a_map_or_sequence() -> None:
+def test_classes_in_the_prediction_are_a_map_or_sequence() -> None:
     """Some networks return the classes in place of logits."""
     for shape, kind in (((1, 64, 64), "map"), ((1, 12), "sequence"), ((1,), "sequence")):
-        answer = [np.ones(shape, dtype=np.int64)]
-        assert KINDS[kind].is_right(answer, KINDS[kind].summarise(answer))
+        prediction = [np.ones(shape, dtype=np.int64)]
+        assert KINDS[kind].is_right(prediction, KINDS[kind].summarise(prediction))
 
 
 def test_several_labels_by_hand() -> None:
@@ -94,14 +94,14 @@ def test_sequences_are_compared_by_position() -> None:
 def test_other_tensors_are_compared_by_value() -> None:
     """Tensors of all sizes are in one small summary, and each must be close."""
     kind, rng = KINDS["tensors"], np.random.default_rng(0)
-    answer = [rng.normal(size=(1, 3, 200, 200)), rng.normal(size=(1, 2))]
-    reference = kind.summarise(answer)
+    prediction = [rng.normal(size=(1, 3, 200, 200)), rng.normal(size=(1, 2))]
+    reference = kind.summarise(prediction)
     assert (reference.shape, reference.dtype) == ((2, MAX_VALUES), np.float32)
-    assert kind.is_right([1.05 * answer[0], answer[1]], reference)
-    assert not kind.is_right([answer[0], 1.3 * answer[1]], reference)
+    assert kind.is_right([1.05 * prediction[0], prediction[1]], reference)
+    assert not kind.is_right([prediction[0], 1.3 * prediction[1]], reference)
 
 
 def test_a_map_needs_positions() -> None:
-    """An answer that cannot be of the chosen kind is refused."""
+    """A prediction that cannot be of the chosen kind is refused."""
     with pytest.raises(InvalidInput, match=r"at least the dimensions"):
         KINDS["map"].summarise([np.zeros((1, 10))])

@@ -55,7 +55,7 @@ def add(file: Path, **options: Any) -> Engine:
     return Engine(build_spec(add_spec(str(file), ModelOptions(settings=settings, **{"variants": ("fp32",)} | options)), file.parent))
 
 
-def answers(engine: Engine, inputs: Sequence[np.ndarray], variant: str = "fp32") -> list[list[np.ndarray]]:
+def predictions(engine: Engine, inputs: Sequence[np.ndarray], variant: str = "fp32") -> list[list[np.ndarray]]:
     """The outputs without a cut, and at each one."""
     end = engine.manifest.num_stages
     cuts = [inputs, *(engine.run(variant, 0, cut, None, inputs) for cut in range(1, end))]
@@ -67,6 +67,6 @@ def assert_like_file(engine: Engine, file: Path, *inputs: np.ndarray, tolerance:
     session = ort.InferenceSession(file)
     expected = session.run(None, {value.name: tensor for value, tensor in zip(session.get_inputs(), inputs, strict=True)})
     assert engine.manifest.output_names == tuple(value.name for value in session.get_outputs())
-    for outputs in answers(engine, inputs):
+    for outputs in predictions(engine, inputs):
         for found, wanted in zip(outputs, expected, strict=True):
             np.testing.assert_allclose(found, wanted, rtol=tolerance, atol=tolerance, strict=True)

@@ -86,7 +86,7 @@ def test_later_exits_are_better(engine: Engine, variant: str) -> None:
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", ["validation", "test"])
 def test_recorded_answers_are_the_engines(engine: Engine, digits_model: Path, variant: str, split: str) -> None:
-    """Recorded answers equal the engine's, and their mean is the manifest's accuracy."""
+    """Recorded predictions equal the engine's, and their mean is the manifest's accuracy."""
     examples, correct = load_examples(digits_model, split), load_exit_results(digits_model, split, variant).correct
     assert correct.shape == (len(EXIT_ENDS), len(examples.labels))
     np.testing.assert_allclose(correct.mean(axis=1), engine.manifest.variants[variant].accuracy[split])

@@ -74,7 +74,7 @@ def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "images"
 
 
-def assert_answers_like(network: nn.Module, folder: Path) -> None:
+def assert_predictions_like(network: nn.Module, folder: Path) -> None:
     """The last exit of the built model gives the logits of plain PyTorch."""
     manifest = load_manifest(folder)
     image = load_examples(folder, "test").inputs(0)[0]
@@ -94,7 +94,7 @@ def test_an_added_model_gets_other_classes(images: Path, tmp_path: Path) -> None
     manifest = load_manifest(version.folder)
     assert (manifest.model, manifest.classes, manifest.own_outputs[0].shape) == ("Colours", ("cold", "warm"), (1, 2))
     assert AGREEMENT in manifest.notes
-    assert_answers_like(network, version.folder)
+    assert_predictions_like(network, version.folder)
     assert ensure_model("Colours") == old
     register(version.spec, folder=version.folder)
     assert ensure_model("Colours") == version.folder
@@ -116,7 +116,7 @@ def test_a_built_model_keeps_its_exits_and_variants(images: Path, tmp_path: Path
     assert (len(manifest.exit_ends), set(manifest.variants)) == (2, {"fp32", "robust"})
     assert AGREEMENT not in manifest.notes
     assert min(min(variant.accuracy["test"]) for variant in manifest.variants.values()) > 0.9
-    assert_answers_like(network, version.folder)
+    assert_predictions_like(network, version.folder)
 
 
 def test_labels_follow_the_names_of_their_classes() -> None:

@@ -59,7 +59,7 @@ def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None
     assert [(run.worker, run.is_alone) for run in runs(out)] == [(1, False)]
 
 
-def test_a_late_computation_is_no_answer_to_a_new_request_with_its_id() -> None:
+def test_a_late_computation_is_no_response_to_a_new_request_with_its_id() -> None:
     edge = edge_with(cores=2)
     (old,) = runs(edge.handle(work(7, 1.0, WHOLE, 0, budget_s=0.5)))
     edge.handle(tick(2.0))
@@ -112,10 +112,10 @@ def test_hundreds_of_requests_with_time_left_are_all_answered(digits_model: Path
     topology = Topology(device=TierConfig(full_model_s=0.02, cores=3))
     config = NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),), topology=topology)
     with serving(config) as device, drlctl.Client(device.address) as client:
-        answers = client.infer_batch(list(examples), in_flight=len(examples), deadline_s=LIMIT_S)
+        responses = client.infer_batch(list(examples), in_flight=len(examples), deadline_s=LIMIT_S)
     reference = Engine(digits_model)
-    for answer, example in zip(answers, examples, strict=True):
-        np.testing.assert_allclose(*answer.tensors.values(), *reference.run("fp32", 0, 7, 2, [example]), rtol=1e-4, atol=1e-4)
+    for response, example in zip(responses, examples, strict=True):
+        np.testing.assert_allclose(*response.tensors.values(), *reference.run("fp32", 0, 7, 2, [example]), rtol=1e-4, atol=1e-4)
 
 
 def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:

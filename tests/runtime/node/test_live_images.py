@@ -41,7 +41,7 @@ def file_of(image: np.ndarray, kind: str, **options: object) -> np.ndarray:
 
 @pytest.mark.parametrize("cuts", [(7, 7), (3, 5), (0, 7), (0, 4), (0, 0)])
 def test_a_file_is_decoded_where_the_first_stage_runs(session: Session, digits_model: Path, cuts: tuple[int, int]) -> None:
-    """Every decision gives the answer of the decoded image, and decisions without device stages send the file as it came."""
+    """Every decision gives the response of the decoded image, and decisions without device stages send the file as it came."""
     examples = load_examples(digits_model, "test")
     decision = Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)
     for image in examples.images[:3]:

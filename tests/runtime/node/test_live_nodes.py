@@ -53,7 +53,7 @@ def decision(cuts: tuple[int, int], exit: int = 2, variant: str = "fp32") -> Dec
 def test_every_architecture_gives_the_models_answer(
     session: Session, digits_model: Path, images: np.ndarray, variant: str, cuts: tuple[int, int]
 ) -> None:
-    """At any cut, the answer is the whole model's, and the breakdown sums to the latency."""
+    """At any cut, the response is the whole model's, and the breakdown sums to the latency."""
     (logits,) = Engine(digits_model).run(variant, 0, 7, 2, [images[0]])
     outcome = session.infer("digits-cnn", images[0], 5.0, decision(cuts, variant=variant))
     assert outcome.status == "ok", outcome.message
@@ -107,11 +107,11 @@ def test_nan_activations_are_refused(nodes: RunningNodes, context: Context, digi
     with Session(context, nodes.edge_address) as edge:
         for value, kind in ((tensor, Failure), (np.zeros_like(tensor), Result)):
             edge.send(Work(request_id=1, decision=decision((3, 7)), stage=3, budget_s=5.0), value)
-            answer = edge.receive(5.0)[0]  # type: ignore[index]
-            assert isinstance(answer, kind)
-            if isinstance(answer, Failure):
-                assert answer.status == "bad_input"
-                assert "NaN" in answer.message
+            response = edge.receive(5.0)[0]  # type: ignore[index]
+            assert isinstance(response, kind)
+            if isinstance(response, Failure):
+                assert response.status == "bad_input"
+                assert "NaN" in response.message
 
 
 GOOD_HEADER = bytes(to_frames(Submit(request_id=1, model="digits-cnn", deadline_s=1.0))[0])

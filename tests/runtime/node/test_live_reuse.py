@@ -84,7 +84,7 @@ def decision(cuts: tuple[int, int], variant: str = "fp32", exit: int = 2, codec:
     return Decision(model="digits-cnn", variant=variant, cuts=cuts, exit=exit, codec=codec)
 
 
-def answer_of(session: Session, image: np.ndarray, given: Decision | None, *, tenant: str = "", stream: str = "") -> Outcome:
+def response_of(session: Session, image: np.ndarray, given: Decision | None, *, tenant: str = "", stream: str = "") -> Outcome:
     outcome = session.infer("digits-cnn", image, 5.0, given, tenant=tenant, stream=stream)
     assert outcome.status == "ok", outcome.message
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s, abs=1e-9)
@@ -100,8 +100,8 @@ def work(edge: Session, request_id: int, given: Decision, stage: int, *tensors: 
 
 @pytest.mark.parametrize("cuts", [(7, 7), (0, 7), (2, 5), (0, 0)])
 def test_the_same_image_twice_is_a_hit_on_the_device(session: Session, image: np.ndarray, cuts: tuple[int, int]) -> None:
-    """The second request with an image gets the first one's answer from the device's cache."""
-    first, second = (answer_of(session, image, decision(cuts)) for _ in range(2))
+    """The second request with an image gets the first one's response from the device's cache."""
+    first, second = (response_of(session, image, decision(cuts)) for _ in range(2))
     assert (first.reused, second.reused, second.reused_at) == ("no", "cache-exact", "device")
     assert (second.prediction, second.confidence, second.exit) == (first.prediction, first.confidence, first.exit)
     assert second.link_bytes == second.down_bytes == (0, 0)
@@ -117,22 +117,22 @@ def test_the_same_image_from_another_device_is_a_hit_at_the_edge(
 ) -> None:
     """The edge's cache also answers requests from other clients."""
     given = decision(cuts, codec=codec)
-    first = answer_of(session, image, given)
+    first = response_of(session, image, given)
     tensors = Engine(digits_model).run("fp32", 0, cuts[0], None, [image]) if cuts[0] else [image]
     frames = seal(Work(request_id=7, decision=given, stage=cuts[0], budget_s=5.0), pack(tensors, codec))
     assert edge.dealer.send(frames)
-    answer = edge.receive(5.0)
-    assert answer is not None
-    result, (logits,) = answer
+    response = edge.receive(5.0)
+    assert response is not None
+    result, (logits,) = response
     assert isinstance(result, Result)
     assert (result.reused, result.reused_at, result.spans[0].sent_bytes) == ("cache-exact", "edge", 0)
     assert (int(logits.argmax()), result.exit) == (first.prediction, first.exit)
 
 
 def test_the_edges_answer_reaches_the_client_as_one(session: Session, edge: Session, image: np.ndarray) -> None:
-    """A device's request gets an answer that the edge computed for another client, and its outcome says so."""
+    """A device's request gets a response that the edge computed for another client, and its outcome says so."""
     assert isinstance(work(edge, 1, decision((0, 7)), 0, image), Result)
-    outcome = answer_of(session, image, decision((0, 7)))
+    outcome = response_of(session, image, decision((0, 7)))
     assert (outcome.reused, outcome.reused_at) == ("cache-exact", "edge")
     assert outcome.breakdown.compute_s == (0.0, 0.0, 0.0)
     assert outcome.breakdown.reuse_s[1] > 0
@@ -141,31 +141,31 @@ def test_the_edges_answer_reaches_the_client_as_one(session: Session, edge: Sess
 
 
 def test_tenants_variants_and_exits_do_not_share(session: Session, image: np.ndarray, digits_model: Path) -> None:
-    """Cached answers are separate for each tenant, variant and exit."""
+    """Cached responses are separate for each tenant, variant and exit."""
     end = Engine(digits_model).manifest.exit_ends[0]
     cases = [(decision((7, 7)), ""), (decision((7, 7), "int8"), ""), (decision((end, end), exit=0), ""), (decision((7, 7)), "someone")]
     for expected in ("no", "cache-exact"):
-        assert [answer_of(session, image, given, tenant=tenant).reused for given, tenant in cases] == [expected] * 4
+        assert [response_of(session, image, given, tenant=tenant).reused for given, tenant in cases] == [expected] * 4
 
 
 def test_a_similar_image_is_a_hit_within_the_bound_only(session: Session, image: np.ndarray, digits_model: Path) -> None:
-    """A slightly changed image gets the cached answer, and another digit does not."""
+    """A slightly changed image gets the cached response, and another digit does not."""
     near = image.copy()
     near[..., 10, 10] ^= 1
     sketcher = Sketcher([Engine(digits_model).manifest.input])
     bits = [int.from_bytes(sketcher.sketch([each]) or b"") for each in (image, near)]
     assert (bits[0] ^ bits[1]).bit_count() <= MAX_DISTANCE
-    first = answer_of(session, image, decision((7, 7)))
-    second = answer_of(session, near, decision((7, 7)))
+    first = response_of(session, image, decision((7, 7)))
+    second = response_of(session, near, decision((7, 7)))
     assert (second.reused, second.reused_at) == ("cache-similar", "device")
     assert (second.prediction, second.confidence) == (first.prediction, first.confidence)
-    assert answer_of(session, near[..., ::-1, :].copy(), decision((7, 7))).reused == "no"
+    assert response_of(session, near[..., ::-1, :].copy(), decision((7, 7))).reused == "no"
 
 
 def test_a_stream_skips_unchanged_frames(session: Session, images: list[np.ndarray]) -> None:
-    """An unchanged frame gets the last answer, and a new scene is processed."""
+    """An unchanged frame gets the last response, and a new scene is processed."""
     scenes = [images[next(_images_used)] for _ in range(2)]
-    outcomes = [answer_of(session, scenes[index], None, stream="door") for index in (0, 0, 0, 1, 1)]
+    outcomes = [response_of(session, scenes[index], None, stream="door") for index in (0, 0, 0, 1, 1)]
     assert [outcome.reused for outcome in outcomes] == ["no", "filter-unchanged", "filter-unchanged", "no", "filter-unchanged"]
     for skipped, processed in ((outcomes[2], outcomes[0]), (outcomes[4], outcomes[3])):
         assert (skipped.prediction, skipped.confidence, skipped.exit) == (processed.prediction, processed.confidence, processed.exit)
@@ -174,19 +174,19 @@ def test_a_stream_skips_unchanged_frames(session: Session, images: list[np.ndarr
 
 
 def test_an_episode_clears_what_its_client_left_on_every_node(session: Session, edge: Session, images: list[np.ndarray]) -> None:
-    """A new episode clears its client's cached answers and streams on all nodes, and no others."""
+    """A new episode clears its client's cached responses and streams on all nodes, and no others."""
     one, two, three, frame = (images[next(_images_used)] for _ in range(4))
     work(edge, 1, decision((0, 7)), 0, two)
-    answer_of(session, one, decision((7, 7)))
-    answer_of(session, three, decision((0, 7)))
-    answer_of(session, frame, decision((7, 7)), stream="garden")
+    response_of(session, one, decision((7, 7)))
+    response_of(session, three, decision((0, 7)))
+    response_of(session, frame, decision((7, 7)), stream="garden")
     session.send(StartEpisode(seed=1, starts_in_s=0.0))
     received = session.receive(5.0)
     assert received is not None
     assert isinstance(received[0], EpisodeStarted)
-    assert answer_of(session, one, decision((7, 7))).reused == "no"
-    assert answer_of(session, three, decision((0, 7))).reused == "no"
-    assert answer_of(session, frame, decision((7, 7)), stream="garden").reused == "no"
+    assert response_of(session, one, decision((7, 7))).reused == "no"
+    assert response_of(session, three, decision((0, 7))).reused == "no"
+    assert response_of(session, frame, decision((7, 7)), stream="garden").reused == "no"
     result = work(edge, 2, decision((0, 7)), 0, two)
     assert isinstance(result, Result)
     assert result.reused == "cache-exact"
@@ -210,8 +210,8 @@ def test_lifetime_and_budget_hold(digits_model: Path, images: list[np.ndarray], 
     topology = Topology(device=TierConfig(cache=CacheConfig(max_bytes=6000)), edge=TierConfig(cache=CacheConfig(ttl_s=1e-9)))
     with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
         for image in images[:4]:
-            answer_of(device, image, decision((7, 7)))
-        assert [answer_of(device, image, decision((7, 7))).reused for image in (images[3], images[0])] == ["cache-exact", "no"]
+            response_of(device, image, decision((7, 7)))
+        assert [response_of(device, image, decision((7, 7))).reused for image in (images[3], images[0])] == ["cache-exact", "no"]
         assert device.status().counters["cache_evicted_budget"] >= 2
     alone = NodeConfig(name="edge", tier="edge", model_dirs=(str(digits_model),), topology=topology)
     with serving(alone) as node, Session(context, node.address) as edge:
@@ -224,6 +224,6 @@ def test_an_emulated_tier_takes_its_time_to_look(digits_model: Path, images: lis
     """On an emulated tier, inspecting an input takes emulated time."""
     topology = Topology(device=TierConfig(slowdown=3.0, cache=CacheConfig()), telemetry_period_s=0.05)
     with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
-        outcomes = [answer_of(device, images[0], decision((7, 7))) for _ in range(2)]
+        outcomes = [response_of(device, images[0], decision((7, 7))) for _ in range(2)]
         assert [outcome.reused for outcome in outcomes] == ["no", "cache-exact"]
         assert min(outcome.breakdown.reuse_s[0] for outcome in outcomes) > 0

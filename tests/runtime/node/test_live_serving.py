@@ -49,7 +49,7 @@ def give(
     session.send(work, tensor)
 
 
-def answers(session: Session, number: int) -> list[tuple[Result | Failure, list[np.ndarray]]]:
+def responses(session: Session, number: int) -> list[tuple[Result | Failure, list[np.ndarray]]]:
     """The next `number` results or failures, in order of arrival."""
     until_s, found = time.perf_counter() + WAIT_S, []
     while len(found) < number:
@@ -70,7 +70,7 @@ def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, image
             give(session, request_id, images[0], tenant="noisy")
         for request_id in range(100, 104):
             give(session, request_id, images[0], tenant="quiet")
-        order = [answer.request_id for answer, _ in answers(session, 44)]
+        order = [response.request_id for response, _ in responses(session, 44)]
         before = [request_id for request_id in order[: order.index(103)] if request_id < 100]
         assert len(before) <= 20, "a plain queue would serve all 40 first"
         assert [request_id for request_id in order if request_id < 100] == list(range(40))
@@ -83,12 +83,12 @@ def test_answers_of_a_batch_are_those_of_its_requests(digits_model: Path, images
     with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(3 * BATCH):
             give(session, request_id, images[request_id], decision=decision)
-        ended = answers(session, 3 * BATCH)
-    assert sorted(answer.request_id for answer, _ in ended) == list(range(3 * BATCH))
-    for answer, tensors in ended:
-        assert isinstance(answer, Result), answer
-        assert answer.spans[0].batch == BATCH
-        (alone,) = engine.run(variant, 0, 7, 2, [images[answer.request_id]])
+        ended = responses(session, 3 * BATCH)
+    assert sorted(response.request_id for response, _ in ended) == list(range(3 * BATCH))
+    for response, tensors in ended:
+        assert isinstance(response, Result), response
+        assert response.spans[0].batch == BATCH
+        (alone,) = engine.run(variant, 0, 7, 2, [images[response.request_id]])
         np.testing.assert_allclose(tensors[0], alone, rtol=1e-3, atol=1e-3)
 
 
@@ -98,11 +98,11 @@ def test_a_bad_row_fails_alone(digits_model: Path, images: np.ndarray) -> None:
     with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(BATCH):
             give(session, request_id, good if request_id != 2 else np.full_like(good, np.nan), decision=TAIL)
-        ended = {answer.request_id: answer for answer, _ in answers(session, BATCH)}
+        ended = {response.request_id: response for response, _ in responses(session, BATCH)}
     bad = ended.pop(2)
     assert isinstance(bad, Failure)
     assert bad.status == "bad_input"
-    assert all(isinstance(answer, Result) for answer in ended.values())
+    assert all(isinstance(response, Result) for response in ended.values())
 
 
 def test_a_held_job_starts_by_itself(digits_model: Path, images: np.ndarray) -> None:
@@ -110,13 +110,13 @@ def test_a_held_job_starts_by_itself(digits_model: Path, images: np.ndarray) -> 
     batching = BatchingConfig(max_batch=BATCH, max_hold_s=0.1, fixed_fraction=0.2)
     with edge_of(digits_model, TierConfig(batching=batching)) as session:
         give(session, 1, images[0])
-        ((answer, _),) = answers(session, 1)
-        assert isinstance(answer, Result)
-        assert answer.spans[0].batch == 1
+        ((response, _),) = responses(session, 1)
+        assert isinstance(response, Result)
+        assert response.spans[0].batch == 1
     with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         give(session, 1, images[0], budget_s=1.0)
-        ((answer, _),) = answers(session, 1)
-        assert isinstance(answer, Result) or answer.status == "deadline"
+        ((response, _),) = responses(session, 1)
+        assert isinstance(response, Result) or response.status == "deadline"
 
 
 STRICT = TenancyConfig(
@@ -144,12 +144,12 @@ def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, images
             give(session, request_id, images[0], tenant=name)
         for request_id, (tenant, budget_s, status, reason, words) in enumerate(REFUSALS, start=9):
             give(session, request_id, images[0], tenant=tenant, budget_s=budget_s)
-            ((refused, _),) = answers(session, 1)
+            ((refused, _),) = responses(session, 1)
             assert isinstance(refused, Failure)
             assert (refused.request_id, refused.status) == (request_id, status)
             assert words in refused.message
             assert session.status().counters[f"refused_{reason}"] == 1
-        assert all(isinstance(answer, Result) for answer, _ in answers(session, 3))
+        assert all(isinstance(response, Result) for response, _ in responses(session, 3))
 
 
 def test_a_quota_fills_up_again(digits_model: Path, images: np.ndarray) -> None:
@@ -158,11 +158,11 @@ def test_a_quota_fills_up_again(digits_model: Path, images: np.ndarray) -> None:
     with edge_of(digits_model, TierConfig(tenancy=TenancyConfig(tenants=tenants))) as session:
         ended: list[Result | Failure] = []
         until_s, ids = time.perf_counter() + WAIT_S, itertools.count()
-        while sum(isinstance(answer, Result) for answer in ended) < 3:
+        while sum(isinstance(response, Result) for response in ended) < 3:
             assert time.perf_counter() < until_s
             give(session, next(ids), images[0], tenant="a")
-            ended += [answer for answer, _ in answers(session, 1)]
-    assert all(answer.status == "overload" for answer in ended if isinstance(answer, Failure))
+            ended += [response for response, _ in responses(session, 1)]
+    assert all(response.status == "overload" for response in ended if isinstance(response, Failure))
 
 
 def test_tenants_and_batches_are_told_to_the_client(digits_model: Path, images: np.ndarray) -> None:

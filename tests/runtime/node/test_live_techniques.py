@@ -78,7 +78,7 @@ def decision(cuts: tuple[int, int], variant: str = "fp32", exit: int = 2, codec:
     return Decision(model="digits-cnn", variant=variant, cuts=cuts, exit=exit, codec=codec, early_exit=early_exit)
 
 
-def answer_of(session: Session, image: np.ndarray, given: Decision) -> Outcome:
+def response_of(session: Session, image: np.ndarray, given: Decision) -> Outcome:
     outcome = session.infer("digits-cnn", image, 5.0, given)
     assert outcome.status == "ok", outcome.message
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s, abs=1e-9)
@@ -111,7 +111,7 @@ def test_a_codec_on_the_links_is_the_codec_by_hand(
     """With a codec, live nodes give the same class and probability as a computation in one process."""
     given = decision(cuts, variant, codec=codec)
     logits = by_hand(engine, given, images[0])[0]
-    outcome = answer_of(session, images[0], given)
+    outcome = response_of(session, images[0], given)
     assert outcome.prediction == int(logits.argmax())
     shares = np.exp(logits - logits.max())
     assert outcome.confidence == pytest.approx(float(shares.max() / shares.sum()), rel=1e-5)
@@ -120,8 +120,8 @@ def test_a_codec_on_the_links_is_the_codec_by_hand(
 @pytest.mark.parametrize("codec", [name for name in sorted(CODECS) if name != "identity"])
 def test_a_codec_saves_bytes_where_it_applies(session: Session, images: np.ndarray, codec: str) -> None:
     """A codec reduces the bytes on the links, and its time is part of the latency."""
-    raw = answer_of(session, images[0], decision((2, 5)))
-    coded = answer_of(session, images[0], decision((2, 5), codec=codec))
+    raw = response_of(session, images[0], decision((2, 5)))
+    coded = response_of(session, images[0], decision((2, 5), codec=codec))
     assert coded.link_bytes[0] < raw.link_bytes[0]
     assert coded.link_bytes[1] < raw.link_bytes[1]
     assert min(coded.breakdown.codec_s) > 0
@@ -132,7 +132,7 @@ def test_a_lossless_codec_loses_nothing(session: Session, engine: Engine, images
     """With a lossless codec, answers are exactly the same."""
     for image in images[:4]:
         given = decision((0, 3), codec=codec)
-        assert answer_of(session, image, given).confidence == answer_of(session, image, decision((0, 3))).confidence
+        assert response_of(session, image, given).confidence == response_of(session, image, decision((0, 3))).confidence
 
 
 def test_an_unknown_codec_is_one_clear_error(session: Session, images: np.ndarray) -> None:
@@ -140,7 +140,7 @@ def test_an_unknown_codec_is_one_clear_error(session: Session, images: np.ndarra
     outcome = session.infer("digits-cnn", images[0], 2.0, decision((2, 5), codec="jpeg"))
     assert outcome.status == "bad_input"
     assert "unknown codec 'jpeg'; there is" in outcome.message
-    answer_of(session, images[0], decision((2, 5)))
+    response_of(session, images[0], decision((2, 5)))
 
 
 # ---------------------------------------------------------------- confidence exits
@@ -158,7 +158,7 @@ def test_requests_leave_at_the_first_confident_exit(
     for image in images:
         sure = [entropy_of(engine, variant, exit, image) < thresholds[exit] for exit in range(limit)]
         expected = sure.index(True) if True in sure else limit
-        outcome = answer_of(session, image, decision(cuts, variant, limit, early_exit=True))
+        outcome = response_of(session, image, decision(cuts, variant, limit, early_exit=True))
         (logits,) = engine.run(variant, 0, manifest.exit_ends[expected], expected, [image])
         assert (outcome.exit, outcome.prediction) == (expected, int(logits.argmax()))
         assert (outcome.link_bytes[0] > 0) == (manifest.exit_ends[expected] > cuts[0])
@@ -170,7 +170,7 @@ def test_requests_leave_at_the_first_confident_exit(
 def test_without_early_exit_the_decisions_exit_answers(session: Session, images: np.ndarray) -> None:
     """Without `early_exit`, the decision's exit answers."""
     for image in images:
-        assert answer_of(session, image, decision((2, 5))).exit == 2
+        assert response_of(session, image, decision((2, 5))).exit == 2
 
 
 def test_a_model_without_thresholds_refuses_to_leave_early(digits_model: Path) -> None:

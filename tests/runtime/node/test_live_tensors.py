@@ -1,4 +1,4 @@
-"""Tests of a network with several inputs and an answer of several tensors on live nodes."""
+"""Tests of a network with several inputs and a response of several tensors on live nodes."""
 
 from __future__ import annotations
 
@@ -61,9 +61,9 @@ def test_all_tensors_arrive_at_every_cut(tmp_path: Path) -> None:
         for cuts in itertools.combinations_with_replacement(range(manifest.num_stages + 1), 2):
             decision = Decision(model="detector", variant="fp32", cuts=cuts, exit=0)
             for fresh in (True, False):
-                outcome, answer = session.infer_tensors("detector", inputs, 5.0, decision, fresh=fresh)
+                outcome, response = session.infer_tensors("detector", inputs, 5.0, decision, fresh=fresh)
                 assert outcome.status == "ok", outcome.message
                 reused.add(outcome.reused)
-                for tensor, name in zip(answer, manifest.output_names, strict=True):
+                for tensor, name in zip(response, manifest.output_names, strict=True):
                     np.testing.assert_allclose(tensor, expected[name].detach().numpy(), rtol=0, atol=1e-5)
         assert reused == {"no", "cache-exact"}

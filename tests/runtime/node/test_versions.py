@@ -39,21 +39,21 @@ def hear(node: Machine, versions: dict[Tier, str], at_s: float = 0.9) -> None:
 
 
 def refusal(out: list[Instruction]) -> Failure | Outcome:
-    """The answer in instructions that neither compute nor send anything up."""
+    """The response in instructions that neither compute nor send anything up."""
     assert not runs(out)
     assert not sent(out, "up")
-    answer = sent(out, "down")[-1]
-    assert isinstance(answer, Failure | Outcome)
-    return answer
+    response = sent(out, "down")[-1]
+    assert isinstance(response, Failure | Outcome)
+    return response
 
 
 @pytest.mark.parametrize(("tier", "cuts"), [("edge", (0, 3)), ("edge", (0, 0)), ("cloud", (0, 0))])
 def test_work_of_another_version_is_refused(tier: Tier, cuts: tuple[int, int]) -> None:
     """The sender may not know that the node has restarted."""
     given = Work(request_id=1, decision=decision(cuts), stage=0, budget_s=1.0, version=OTHER)
-    answer = refusal(make_node(tier).handle(received(given, [image()], at_s=1.0)))
-    assert answer.status == "peer_lost"
-    assert f"the {tier} has version {OWN} of tiny, expected {OTHER}" in answer.message
+    response = refusal(make_node(tier).handle(received(given, [image()], at_s=1.0)))
+    assert response.status == "peer_lost"
+    assert f"the {tier} has version {OWN} of tiny, expected {OTHER}" in response.message
 
 
 def test_nodes_send_their_version() -> None:
@@ -79,9 +79,9 @@ def test_policies_see_another_version_as_unreachable(edge: str, cloud: str, reac
 def test_a_clients_decision_is_refused_only_while_it_needs_another_version() -> None:
     device = make_device()
     hear(device, {"edge": OWN, "cloud": OTHER})
-    answer = refusal(device.handle(submit(1, 1.0, IN_CLOUD)))
-    assert answer.status == "peer_lost"
-    assert f"the cloud has version {OTHER} of tiny, expected {OWN}" in answer.message
+    response = refusal(device.handle(submit(1, 1.0, IN_CLOUD)))
+    assert response.status == "peer_lost"
+    assert f"the cloud has version {OTHER} of tiny, expected {OWN}" in response.message
     assert sent(device.handle(submit(2, 1.0, ON_EDGE)), "up")
     hear(device, {"edge": OWN, "cloud": OWN}, 1.01)
     assert sent(device.handle(submit(3, 1.02, IN_CLOUD)), "up")
@@ -105,20 +105,20 @@ def test_the_device_answers_if_the_edge_has_restarted_with_another_version() -> 
 
 
 def test_a_client_of_another_version_is_refused() -> None:
-    """It would read the answer with other class names."""
+    """It would read the response with other class names."""
     given = Submit(request_id=1, model="tiny", deadline_s=1.0, version=OTHER)
-    answer = refusal(make_device().handle(received(given, [image()], at_s=1.0)))
-    assert answer.status == "bad_input"
-    assert f"has version {OWN} of tiny, but the client expects {OTHER}" in answer.message
+    response = refusal(make_device().handle(received(given, [image()], at_s=1.0)))
+    assert response.status == "bad_input"
+    assert f"has version {OWN} of tiny, but the client expects {OTHER}" in response.message
 
 
 def test_a_decision_for_another_model_is_refused() -> None:
-    """Although the device has that model, because the answer would get the wrong class names.  The fallback replaces a controller."""
+    """Although the device has that model, because the response would get the wrong class names.  The fallback replaces a controller."""
     device = make_device(asks=True)
     device.node.models.use([device.node.models.find("tiny"), HostedModel("second", replace(tiny_manifest(), model="second"), "2")])
     foreign = replace(decision((3, 3)), model="second")
-    answer = refusal(device.handle(submit(1, 1.0, foreign)))
-    assert (answer.status, answer.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")
+    response = refusal(device.handle(submit(1, 1.0, foreign)))
+    assert (response.status, response.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")
     device.handle(submit(2, 1.0))
     (run,) = runs(device.handle(received(Decided(request_id=2, decision=foreign), at_s=1.001)))
     assert run.model == "tiny"

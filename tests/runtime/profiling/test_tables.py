@@ -9,10 +9,10 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 from drlctl.runtime.profiling.profile import Profile, StagesCost
-from drlctl.runtime.profiling.tables.answers import make_answers
 from drlctl.runtime.profiling.tables.assemble import build_table_profile, merge_blocks
 from drlctl.runtime.profiling.tables.config import TableConfig, load_tables
 from drlctl.runtime.profiling.tables.measured import ExitShares
+from drlctl.runtime.profiling.tables.predictions import make_predictions
 
 TABLE = """\
 tier,block,seconds,bytes,accuracy,leaves,joules
@@ -113,7 +113,7 @@ def test_merged_blocks(tmp_path: Path) -> None:
 
 def test_answers_have_the_given_shares() -> None:
     """A small model is right for 60 %, and sends up the 30 % for which only the large one, right for 75 %, is right."""
-    (small, large), taken = make_answers([ExitShares(0.6, 0.7, 0.6 / 0.7, 0.0), ExitShares(0.75, leaving_accuracy=1.0)])
+    (small, large), taken = make_predictions([ExitShares(0.6, 0.7, 0.6 / 0.7, 0.0), ExitShares(0.75, leaving_accuracy=1.0)])
     assert (small.count("1"), large.count("1"), taken.count("0")) == (3000, 3750, 3500)
     right = [(small, large)[int(exit)][index] for index, exit in enumerate(taken)]
     assert right.count("1") == 3000 + 1500

@@ -44,8 +44,8 @@ def paint_shops(folder: Path) -> dict[str, Path]:
     return {shop: folder / shop for shop in STOCK}
 
 
-def plain_answers(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
-    """Right answers and mean loss of a state dict on a shop's held-back images, by plain PyTorch."""
+def plain_replies(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
+    """Right replies and mean loss of a state dict on a shop's held-back images, by plain PyTorch."""
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)

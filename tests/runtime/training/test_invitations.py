@@ -66,10 +66,10 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
         ("no client", invitation(job=other, client="another shop")),
     ]
     for reason, invite in refused:
-        (answer,) = hand(device, invite)
-        assert isinstance(answer, Send)
-        assert isinstance(answer.message, Enrolment)
-        assert reason in answer.message.error
+        (reply,) = hand(device, invite)
+        assert isinstance(reply, Send)
+        assert isinstance(reply.message, Enrolment)
+        assert reason in reply.message.error
         assert device.job == JOB.name
 
 

@@ -33,9 +33,9 @@ def test_every_node_refuses_what_its_operator_has_not_allowed(cluster: RunningNo
             with Session(context, address) as session:
                 for number, (option, job) in enumerate((option, job) for option, given in jobs.items() for job in given):
                     session.send(FitStart(request_id=number + 1, job=job, role="client", client=0))
-                    answer = session.answer(number + 1, 10.0)
-                    assert isinstance(answer, Failure), (name, job)
-                    assert option in answer.message
+                    reply = session.answer(number + 1, 10.0)
+                    assert isinstance(reply, Failure), (name, job)
+                    assert option in reply.message
                 assert session.status().pid == cluster.pids[name]
     link.unlink()
     assert not list(tmp_path.iterdir())

@@ -30,7 +30,7 @@ from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Hardware, Prepare
 from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.runtime.training.trainers import choose_hardware
-from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, in_sequence, paint_shops, plain_answers, plain_examples
+from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, in_sequence, paint_shops, plain_examples, plain_replies
 from tests.runtime.training.wires import FEDNOVA, wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("own data")]
@@ -91,8 +91,8 @@ def test_clients_report_what_plain_pytorch_measures(shops: dict[str, Path], tmp_
     assert [sum(outcomes) for outcomes in comparison.by_class] == [6, 9, 6]
     assert [lost + kept for _, _, lost, kept in comparison.by_class] == [0, 0, 6], "the old version has only the class blue"
     for name, folder in shops.items():
-        assert (after[name].num_right, after[name].loss) == pytest.approx(plain_answers(state, folder), abs=1e-4)
-    assert after["device-0"].loss < plain_answers(load_file(tmp_path / "first"), shops["device-0"])[1]
+        assert (after[name].num_right, after[name].loss) == pytest.approx(plain_replies(state, folder), abs=1e-4)
+    assert after["device-0"].loss < plain_replies(load_file(tmp_path / "first"), shops["device-0"])[1]
     assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
     added = make_own_network(find_spec("shades")).state_dict()
     assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.freezes_layers
@@ -236,7 +236,7 @@ def test_a_new_head_keeps_the_classes_that_the_model_knows(shops: dict[str, Path
 
 
 @pytest.mark.parametrize(
-    ("place", "layer", "reason"), [(0, torch.nn.Conv2d(3, 8, 1), "other layers here"), (2, torch.nn.GELU(), "gives other answers")]
+    ("place", "layer", "reason"), [(0, torch.nn.Conv2d(3, 8, 1), "other layers here"), (2, torch.nn.GELU(), "gives other replies")]
 )
 def test_a_node_with_other_code_refuses(
     shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch, place: int, layer: torch.nn.Module, reason: str

@@ -13,7 +13,7 @@ def received(message: Message) -> Received:
     return Received(source="down", peer=b"user", message=message, payload=Payload(), num_bytes=0, at_s=0.0)
 
 
-def test_what_was_prepared_for_a_stopped_start_is_no_answer_to_the_next_one() -> None:
+def test_what_was_prepared_for_a_stopped_start_is_no_reply_to_the_next_one() -> None:
     """Two starts have the same job name. The first fails when it is stopped, and the second gets only its own result."""
     cluster: Cluster = flat_cluster(job())
     node = cluster.nodes["device-0"]

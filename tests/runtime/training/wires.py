@@ -89,7 +89,7 @@ class Wires:
         self.delivered: list[tuple[str, str, Message]] = []
         self.tamper: Callable[[str, str, list[bytes]], list[list[bytes]]] = lambda source, target, frames: [frames]
         """The messages that a link delivers in place of one."""
-        self.answers: list[Message] = []
+        self.replies: list[Message] = []
         """To the session."""
         self.weights = np.zeros(0, dtype=np.float32)
         places = assign_roles(job, upstreams, dict.fromkeys(upstreams, ""))
@@ -115,7 +115,7 @@ class Wires:
     def report(self) -> FitReport:
         """The server's report."""
         self.hand("cloud", SESSION, FitQuery(request_id=9, job=self.job.name))
-        report = self.answers[-1]
+        report = self.replies[-1]
         assert isinstance(report, FitReport)
         return report
 
@@ -189,7 +189,7 @@ class Wires:
         elif send.peer != SESSION:
             self._queue.append((node.name, send.peer.decode(), frames))
         else:
-            self.answers.append(unseal(frames)[0])
+            self.replies.append(unseal(frames)[0])
 
     def _train(self, node: _Node, task: TrainingTask) -> None:
         if isinstance(task, Save):

@@ -44,7 +44,7 @@ def connected(keys: Path | None, address: str) -> Iterator[Dealer]:
 
 
 def arrives(dealer: Dealer, router: Router, limit_s: float) -> bool:
-    """Whether a message arrives, and its answer."""
+    """Whether a message arrives, and its reply."""
     poller = Poller([router])
     with contextlib.suppress(TimeoutError, AssertionError):
         wait_until(lambda: dealer.send([b"question"]), "the connection", limit_s)
@@ -52,7 +52,7 @@ def arrives(dealer: Dealer, router: Router, limit_s: float) -> bool:
             if not poller.wait(limit_s):
                 return False
         router.send(received[0], [b"answer"])
-        wait_until(lambda: dealer.recv() is not None, "the answer", limit_s)
+        wait_until(lambda: dealer.recv() is not None, "the reply", limit_s)
         return True
     return False
 

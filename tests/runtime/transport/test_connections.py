@@ -140,13 +140,13 @@ def test_frames_of_every_size_arrive_as_they_were_sent(context: Context) -> None
 
 
 def test_a_watched_connection_without_answers_is_replaced(context: Context) -> None:
-    """The proxy's system acknowledges all data, so only the missing answer tells."""
+    """The proxy's system acknowledges all data, so only the missing reply tells."""
     with forwarded(context) as (router, forwarder, dealer):
         peer, _ = delivered(dealer, router, [b"before"])
         while dealer.monitor.wait(0.0):
             dealer.read_change()
         assert router.send(peer, [b"answer"])
-        wait_until(lambda: dealer.recv() is not None, "the answer")
+        wait_until(lambda: dealer.recv() is not None, "the reply")
         for at_s in (0.0, 1000.0):
             dealer.look(10.0, at_s)
         assert not dealer.monitor.wait(0.05), "nothing was asked"

@@ -23,8 +23,8 @@ from drlctl.runtime.messages import (
     ControllerReport,
     Decided,
     Decision,
-    DeviceAnswer,
     DeviceCall,
+    DeviceReply,
     DeviceReport,
     DevicesQuery,
     DevicesReport,
@@ -174,7 +174,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (NodeReport(name="edge", tier="edge", release=ReleaseView(present=1, held=(1, 2))), []),
     (JoinQuery(request_id=1, name="pi", key="0a" * 32, proof="0b" * 64), []),
     (DeviceCall(request_id=1, device="pi", caller=7, has_more=True), [np.arange(4, dtype=np.uint8)]),
-    (DeviceAnswer(request_id=1, error="it has lost the episode"), []),
+    (DeviceReply(request_id=1, error="it has lost the episode"), []),
     (MembershipQuery(request_id=1, place=Place(hosts=("10.0.0.2",), port=7000), is_exact=True), []),
     (
         Membership(

@@ -211,7 +211,7 @@ def test_a_key_that_may_only_ask_to_join_is_a_stranger(tmp_path: Path, context: 
             assert dealer.send([bytes(300_000)])
             wait_until(lambda: router.recv() is not None, "the question")
             assert router.send(peer, [bytes(300_000)])
-            wait_until(lambda: dealer.recv() is not None, "the answer")
+            wait_until(lambda: dealer.recv() is not None, "the reply")
         allow(tmp_path, "pi", key.public, ("invited",))
         wait_until(lambda: not router.send(peer, [b""]), "the end of the connection")
 

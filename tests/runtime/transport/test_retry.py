@@ -29,5 +29,5 @@ def test_the_timeout_follows_the_transfer_time_since_the_first_copy(dwell_s: flo
     timer = RetransmissionTimer(2.0)
     timer.send(10.0)
     timer.send_again(12.0)
-    timer.record_answer(13.0, dwell_s)
+    timer.record_response(13.0, dwell_s)
     assert timer.wait_s == wait_s

@@ -40,10 +40,10 @@ def remove_masks(
         raise InvalidInput("expected revealed to be a subset of masked, masked of sharers, and sharers of keys")
     total = _sum_masked(config, masked)
     for survivor in masked:
-        seed = _join(config, survivor, {holder: answer.own_seeds for holder, answer in revealed.items()})
+        seed = _join(config, survivor, {holder: reply.own_seeds for holder, reply in revealed.items()})
         total = total - expand(seed, config.num_parameters)
     for dropped in set(sharers) - set(masked):
-        key = _join(config, dropped, {holder: answer.mask_keys for holder, answer in revealed.items()})
+        key = _join(config, dropped, {holder: reply.mask_keys for holder, reply in revealed.items()})
         if derive_public_key(key) != keys[dropped].mask:
             raise MalformedMessage(f"the shares of client {dropped}'s mask key do not match its public key")
         for survivor in masked:

@@ -64,11 +64,11 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
         examples = load_sample(first, "validation").select_rows(slice(40))
         until(lambda: (run / "weights.safetensors").exists(), 300)
         until(lambda: client.infer(examples.images[0]).version != load_manifest(first).version)
-        answers = client.infer_batch(examples.images)
+        responses = client.infer_batch(examples.images)
         points = running.read_snapshot()["points"]
         running.process.terminate()
         errors = running.process.communicate()[1].decode()
-    assert np.mean([answer.answer == str(label) for answer, label in zip(answers, examples.labels, strict=True)]) > 0.6
+    assert np.mean([response.prediction == str(label) for response, label in zip(responses, examples.labels, strict=True)]) > 0.6
     assert running.process.returncode == 0
     assert any(point["num_labelled"] for point in points)
     assert not any(point["num_missed"] for point in points)

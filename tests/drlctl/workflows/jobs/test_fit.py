@@ -64,7 +64,7 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (("--tau", "often"), 2, "tau is a number of local steps or 'adaptive'"),
         (("--architecture", "gossip", "--freeze=1"), 78, "'gossip' has no frozen layers"),
         (("--set=fit.secure_aggregation=true", "--set=fit.aggregator=krum"), 78, "aggregator 'krum' compares single updates"),
-        (("--clients", "4", "--set=fit.stragglers.tolerated=4"), 78, "a round needs an answer; got 4 of 4"),
+        (("--clients", "4", "--set=fit.stragglers.tolerated=4"), 78, "a round needs a response; got 4 of 4"),
         (("--set=fit.stragglers.rule=coded", "--set=fit.data.private=true"), 78, "these data are private: they may not be copied"),
         (("--set=fit.air.snr_db=10", "--set=fit.aggregator=median"), 78, "over the air the server gets only a sum"),
         (("--set=topology.num_edges=9",), 78, "got 9 edges and 8 clients"),

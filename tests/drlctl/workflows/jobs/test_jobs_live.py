@@ -141,7 +141,7 @@ def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None
     """A job can be cancelled while nodes load it."""
     job, start = build_model_job(JOB)
     with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
-        session.stop()  # an answer means that all nodes are connected
+        session.stop()  # a response means that all nodes are connected
         nodes.processes["device"].signal(signal.SIGSTOP)
         try:
             with pytest.raises(PeerLost, match="job 'one' was cancelled"):

@@ -34,7 +34,7 @@ from drlctl.workflows.jobs.job_scenario import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, use_home
-from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_answers
+from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_replies
 
 DESCRIPTION = (
     "fit.rounds=10",
@@ -96,7 +96,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     assert "device leaves out 1 file" in run("fit --no-build --name first")
     tally = read_rounds("first")[-1].held_back["device"]
     state = load_file(tmp_path / "runs/first/weights.safetensors")
-    assert (tally.num_right, tally.loss) == pytest.approx(plain_answers(state, tmp_path / "device-0"), abs=1e-4)
+    assert (tally.num_right, tally.loss) == pytest.approx(plain_replies(state, tmp_path / "device-0"), abs=1e-4)
     last = read_site_job(site, "shades")
     assert last is not None
     assert [record.tau for record in last.rounds] == 10 * [36 // 8]

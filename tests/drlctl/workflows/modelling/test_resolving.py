@@ -155,7 +155,7 @@ def test_a_decoder_is_refused(tmp_path: Path) -> None:
 @pytest.mark.live
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 @pytest.mark.parametrize(
-    ("graph", "host", "field"), [(IMAGES, "127.0.0.1", "answer"), (NUMBERS, "0.0.0.0", "outputs")], ids=["jpeg", "json"]
+    ("graph", "host", "field"), [(IMAGES, "127.0.0.1", "prediction_type"), (NUMBERS, "0.0.0.0", "outputs")], ids=["jpeg", "json"]
 )
 def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
     with up(tmp_path, "--model", write(tmp_path, graph, order=EYE), "--http", f"{host}:0") as running:
@@ -180,14 +180,14 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path,
         drlctl.add_model(file, unlabeled=Path(folder))
     assert drlctl.add_model(file, classes=["red", "green", "blue"]) == "net"
     with use_home(tmp_path), drlctl.up(file, settings=["workload.deadline_s=20s"]) as client:
-        answers = client.infer_batch(folder)
+        predictions = client.infer_batch(folder)
         Path(folder, "0.png").write_text("damaged")
         lines = run_here("infer", folder, cwd=tmp_path).stdout.splitlines()
         shutil.copy(file, "second.onnx")
         released = run_here("release", "second.onnx", "--slo", "25s", "--no-canary", cwd=tmp_path)
         assert "workload.deadline_s: 20.0 -> 25.0" in released.stderr
         assert client.describe("second").model == "second"
-    assert [answer.answer for answer in answers] == ["blue"] * 4 + ["red"] * 4
-    assert [json.loads(line).get("answer") for line in lines] == [None] + ["blue"] * 4 + ["red"] * 4
-    assert repr(answers[0]).startswith("<Answer blue 9")
+    assert [prediction.prediction for prediction in predictions] == ["blue"] * 4 + ["red"] * 4
+    assert [json.loads(line).get("prediction_type") for line in lines] == [None] + ["blue"] * 4 + ["red"] * 4
+    assert repr(predictions[0]).startswith("<Answer blue 9")
     assert not (tmp_path / "site/up/site").exists()

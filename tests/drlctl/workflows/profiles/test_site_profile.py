@@ -33,7 +33,7 @@ LOCAL = load_scenario("local")
 
 def record_on_edge(compute_s: float = 0.062, **seen: object) -> Recorded:
     """A request on a site without a cloud.  Its link has an overhead of 3 ms, and its device one of 5 ms."""
-    transfer_s = 10_000 / 2e5 + make_observation().answer_bytes / 2.5e6 + 2 * 0.04 + 0.003
+    transfer_s = 10_000 / 2e5 + make_observation().response_bytes / 2.5e6 + 2 * 0.04 + 0.003
     parts = Breakdown(decision_s=0.005, compute_s=(0.0, compute_s, 0.0), transfer_s=(transfer_s, 0.0))
     decision = REFERENCE.list_tier_decisions("fp32")[1]
     outcome = Outcome(
@@ -103,7 +103,7 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
     assert {decision.codec for decision in decisions} == {"identity", "int8", "jpeg20"}
 
 
-def test_a_codec_loses_the_answers_that_the_evidence_says(digits_model: Path, tmp_path: Path) -> None:
+def test_a_codec_loses_the_responses_that_the_evidence_says(digits_model: Path, tmp_path: Path) -> None:
     model_dir = shutil.copytree(digits_model, tmp_path / "model")
     evidence = Evidence(techniques=("jpeg75",), num_examples=98, num_changed=24, saved_time=0, saved_traffic=0)
     write_manifest(replace(load_manifest(model_dir), evidence={"jpeg75": evidence}), model_dir)

@@ -207,7 +207,7 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
 
 
 def test_errors_may_be_expectations() -> None:
-    """With `expected_error` an answer costs its exit's average error, otherwise 0 or 1 times the weight of errors."""
+    """With `expected_error` a prediction costs its exit's average error, otherwise 0 or 1 times the weight of errors."""
     scenario, profile = changed(topology__hedge=False), make_profile()
     decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))

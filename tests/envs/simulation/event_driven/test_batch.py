@@ -92,7 +92,7 @@ def test_pending_costs_are_a_potential() -> None:
 
 @pytest.mark.slow
 def test_errors_may_be_expectations() -> None:
-    """With `expected_error`, an answer costs its exit's average error."""
+    """With `expected_error`, a prediction costs its exit's average error."""
     costs = []
     for expected_error in (False, True):
         sim = made(expected_error=expected_error)

@@ -1,4 +1,4 @@
-"""Tests of cached answers for similar inputs in the event-driven simulator."""
+"""Tests of cached predictions for similar inputs in the event-driven simulator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NOISY = {"zipf_exponent": 1.2, "perturbation": "noise", "perturbed_fraction": 0.
 
 
 def flawless(profile: Profile) -> Profile:
-    """The profile with only correct answers."""
+    """The profile with only correct predictions."""
     variants = {
         name: msgspec.structs.replace(
             info, correct={split: tuple("1" * len(bits) for bits in lines) for split, lines in info.correct.items()}
@@ -27,8 +27,8 @@ def flawless(profile: Profile) -> Profile:
 
 
 @pytest.mark.slow
-def test_noisy_versions_of_a_image_share_its_answer() -> None:
-    """With a distance bound, noisy versions of an image reuse its answer."""
+def test_noisy_versions_of_a_image_share_its_prediction() -> None:
+    """With a distance bound, noisy versions of an image reuse its prediction."""
     scenario = steady(10.0, num_requests=NUM, **NOISY)
     for distance, similar in ((24, True), (None, False)):
         caching = with_tier(scenario, "edge", cache=CacheConfig(max_distance=distance))
@@ -40,7 +40,7 @@ def test_noisy_versions_of_a_image_share_its_answer() -> None:
 
 
 def test_errors_of_sharing_are_counted() -> None:
-    """A reused answer is correct only if both images have the same label."""
+    """A reused prediction is correct only if both images have the same label."""
     scenario = with_tier(steady(10.0, num_requests=NUM, zipf_exponent=0.1), "device", cache=CacheConfig(max_distance=160))
     examples = make_examples()
     outcomes = run_episode(scenario, flawless(make_profile()), SEED, [DEVICE_ONLY] * NUM, examples).outcomes
@@ -51,7 +51,7 @@ def test_errors_of_sharing_are_counted() -> None:
 
 
 @pytest.mark.slow
-def test_without_classes_an_answer_fits_only_its_own_image() -> None:
+def test_without_classes_a_prediction_fits_only_its_own_image() -> None:
     """Answers such as segmentation maps are right only for the image that they were computed for."""
     profile = msgspec.structs.replace(flawless(make_profile()), classes=())
     noisy = with_tier(steady(10.0, num_requests=NUM, **NOISY), "edge", cache=CacheConfig(max_distance=24))

@@ -25,18 +25,18 @@ from tests.experiments.studies.video.camera import draw_frames
 PLAIN = Scenario(name="plain")
 
 
-def make_answers(places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1) -> list[Analysis]:
-    """An answer for each frame, with an object at each of its places."""
+def make_predictions(places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1) -> list[Analysis]:
+    """A prediction for each frame, with an object at each of its places."""
     cost = FrameCost(0.0, num_bytes, compute_s)
     return [Analysis(np.float32([[x, 0, x + 1, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost) for frame in places]
 
 
-def compare(root: Path, **answers: list[Analysis]) -> RunFolder:
-    return compare_settings(answers, PLAIN, 0.9, "bytes", root=root, run_name=None)
+def compare(root: Path, **predictions: list[Analysis]) -> RunFolder:
+    return compare_settings(predictions, PLAIN, 0.9, "bytes", root=root, run_name=None)
 
 
 def test_empty_frames_do_not_hide_missed_objects() -> None:
-    tuner = CameraTuner({"full": make_answers([[0], [0, 1, 2], *[[]] * 8])}, 0.9, "bytes")
+    tuner = CameraTuner({"full": make_predictions([[0], [0, 1, 2], *[[]] * 8])}, 0.9, "bytes")
     row = tuner.score_fixed("", CameraSetting("full", 2), range(10))
     assert (row.accuracy, row.holds, row.cost.uplink_bytes) == (2 * 2 / (2 + 4), False, 50)
 
@@ -44,20 +44,20 @@ def test_empty_frames_do_not_hide_missed_objects() -> None:
 @pytest.mark.parametrize(("cost", "view"), [("bytes", "small"), ("compute", "fast")])
 def test_the_cheapest_setting_that_reaches_the_target_wins(cost: str, view: str) -> None:
     places = [[frame // 3] for frame in range(30)]
-    answers = {
-        "full": make_answers(places),
-        "small": make_answers(places, num_bytes=10),
-        "fast": make_answers(places, compute_s=0.1),
-        "blind": make_answers([[]] * 30, 1, 0.01),
+    predictions = {
+        "full": make_predictions(places),
+        "small": make_predictions(places, num_bytes=10),
+        "fast": make_predictions(places, compute_s=0.1),
+        "blind": make_predictions([[]] * 30, 1, 0.01),
     }
-    tuner = CameraTuner(answers, 0.9, cost)
+    tuner = CameraTuner(predictions, 0.9, cost)
     assert tuner.rank(tuner.settings, range(30))[0] == (view, 3)
 
 
 def test_retuning_follows_a_change_that_a_fixed_setting_misses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The object moves only in the last of the two tested windows."""
     places = [[max(frame, 300)] for frame in range(400)]
-    results, report = write_report(compare(tmp_path, full=make_answers(places), small=make_answers(places, 10)), html=False)
+    results, report = write_report(compare(tmp_path, full=make_predictions(places), small=make_predictions(places, 10)), html=False)
     _, fixed, retuned = results.rows
     assert (fixed.settings, fixed.accuracy) == (("small, 1 in 10",), 0.55)
     assert (retuned.settings, retuned.accuracy) == (("small, 1 in 10", "full, 1 in 1"), 1)
@@ -69,7 +69,7 @@ def test_retuning_follows_a_change_that_a_fixed_setting_misses(tmp_path: Path, c
 
 def test_a_recording_without_objects_proves_nothing(tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match="finds 8 and 0 objects"):
-        compare(tmp_path, full=make_answers([[0]] * 8 + [[]] * 8))
+        compare(tmp_path, full=make_predictions([[0]] * 8 + [[]] * 8))
 
 
 def test_a_classifier_is_refused(digits_model: Path) -> None:

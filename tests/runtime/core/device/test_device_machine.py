@@ -78,7 +78,7 @@ def test_a_given_decision_is_carried_out_on_the_device() -> None:
 
 
 @pytest.mark.parametrize(("label", "correct"), [("b", True), ("a", False), ("unknown", False), ("", None)])
-def test_an_answer_is_compared_with_the_label_of_its_request(label: str, correct: bool | None) -> None:
+def test_a_response_is_compared_with_the_label_of_its_request(label: str, correct: bool | None) -> None:
     """Labels are names, so they hold for versions that number their classes differently."""
     device = make_device()
     event = submit(1, 1.0, decision((3, 3)))
@@ -134,7 +134,7 @@ def test_the_episodes_client_is_asked_and_obeyed() -> None:
     assert work.stage == 0
 
 
-def test_no_answer_within_the_budget_means_fallback() -> None:
+def test_no_response_within_the_budget_means_fallback() -> None:
     """If the episode's client does not answer within the budget, the fallback decides, and the late decision is ignored."""
     device = make_device(asks=True, fallback=on_device)
     device.handle(submit(1, 1.0))
@@ -313,7 +313,7 @@ def test_only_outputs_of_the_right_type_pass_as_not_finite(outputs: list[np.ndar
 
 
 @pytest.mark.parametrize("exit", [-1, 2])
-def test_an_answer_of_an_exit_that_is_not_there_is_a_failure(exit: int) -> None:
+def test_a_response_of_an_exit_that_is_not_there_is_a_failure(exit: int) -> None:
     """A result for an unknown exit fails the request."""
     device = make_device()
     device.handle(submit(1, 1.0, decision((1, 3))))
@@ -336,9 +336,9 @@ def test_the_output_follows_the_outcome_when_they_are_wanted(wanted: bool) -> No
     device = make_device()
     message = Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), with_output=wanted)
     device.handle(received(message, [image()], at_s=1.0))
-    (answer,) = device.handle(computed(1, 1.0, 1.1, [LOGITS]))
-    assert isinstance(answer, Send)
-    _, tensors = from_frames(answer.frames)
+    (response,) = device.handle(computed(1, 1.0, 1.1, [LOGITS]))
+    assert isinstance(response, Send)
+    _, tensors = from_frames(response.frames)
     assert [tensor.tolist() for tensor in tensors] == ([LOGITS.tolist()] if wanted else [])
 
 
@@ -470,8 +470,8 @@ def test_a_client_decides_its_own_requests_and_no_others() -> None:
     (own,), held = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
     assert not held, "a client has one open question at a time"
     for observed, peer, num_sent in ((others, b"guest", 0), (own, b"client", 0), (own, b"guest", 1)):
-        answer = Decided(request_id=observed.request_id, decision=decision((0, 3)))
-        assert len(sent(device.handle(received(answer, at_s=1.001, peer=peer)), "up")) == num_sent
+        response = Decided(request_id=observed.request_id, decision=decision((0, 3)))
+        assert len(sent(device.handle(received(response, at_s=1.001, peer=peer)), "up")) == num_sent
     device.handle(tick(1.022))
     assert device.node.counters["decision_timeouts"] == 2
 

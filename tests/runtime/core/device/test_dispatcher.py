@@ -340,7 +340,7 @@ def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
     site = ExactSite(ON_DEVICE)
     node = site.device.node
     node.limits = RequestLimits(goals=DeviceGoals(traffic_bytes=traffic_bytes))
-    node.pipeline.estimator.sizes.estimate_answer_bytes = lambda _: 2_000_000
+    node.pipeline.estimator.sizes.estimate_response_bytes = lambda _: 2_000_000
     for number in range(2):
         node.peers.up.estimate.rate_bytes_per_s = rate_bytes_per_s
         site.processes[DEVICE].handle(replace(submit(number, site.clock.now_s), payload=pack([image()], PACKED)))

@@ -129,7 +129,7 @@ def test_a_clients_own_decision_is_kept() -> None:
     assert outcome_in(out).status == "deadline"
 
 
-def test_the_device_does_not_begin_before_the_answer_is_overdue() -> None:
+def test_the_device_does_not_begin_before_the_response_is_overdue() -> None:
     assert choose_hedge_at_s(0.2, 0.16, 1.0, False, 0.0) == pytest.approx(0.5)
     assert choose_hedge_at_s(0.81, 0.16, 1.0, False, 0.0) > 1.0
 
@@ -158,7 +158,7 @@ def test_after_a_failed_backup_the_deadline_still_holds() -> None:
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_late_answer_does_not_answer_a_later_request_with_the_same_id(is_answered: bool) -> None:
+def test_a_late_response_does_not_answer_a_later_request_with_the_same_id(is_answered: bool) -> None:
     device, run = overdue()
     outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])) if is_answered else pass_time(device, 1.38, 1.5))
     (work,) = sent(device.handle(submit(1, 1.51, deadline_s=DEADLINE_S)), "up")
@@ -179,7 +179,7 @@ def offload(observation: Observation) -> Decision:
 
 
 def answer(device: DeviceMachine, request_id: int, status: Status | None, at_s: float) -> list[Instruction]:
-    """The edge's answer.  None: logits that are not finite."""
+    """The edge's response.  None: logits that are not finite."""
     if status not in ("ok", None):
         return device.handle(received(Failure(request_id=request_id, status=status, message=""), at_s=at_s, source="up"))
     result = Result(request_id=request_id, exit=1, spans=(Span(),))
@@ -209,7 +209,7 @@ def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(given: Deci
     ("status", "own_factor", "is_avoided"), [("internal", 1, True), (None, 1, True), ("overload", 1, False), (None, math.nan, False)]
 )
 def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(status: Status | None, own_factor: float, is_avoided: bool) -> None:
-    """A busy edge is not faulty, nor is one whose invalid answers the device gets too."""
+    """A busy edge is not faulty, nor is one whose invalid responses the device gets too."""
     device = make_device(fallback=offload)
     for request_id in range(3):
         at_s = 1 + 0.05 * request_id

@@ -44,15 +44,15 @@ def offload(device: DeviceMachine, request_id: int, num_values: int) -> Observat
 
 def test_a_large_response_counts_before_the_downlink_is_measured(device: DeviceMachine) -> None:
     seen = offload(device, 1, 400)
-    assert seen.answer_bytes == pytest.approx(4e6, rel=0.01)
-    assert seen.links[0].expect_answer_s(seen.answer_bytes) == pytest.approx(2.0, rel=0.01)
+    assert seen.response_bytes == pytest.approx(4e6, rel=0.01)
+    assert seen.links[0].expect_response_s(seen.response_bytes) == pytest.approx(2.0, rel=0.01)
     assert device.requests[1].attempts[0].estimate.expected_at_s > 1.0 + 2.0
 
 
 @pytest.mark.parametrize(("measured_bytes", "measured_s", "expected_s"), [(2e6, 0.02, 0.08), (2e6, 0.0, 8.0), (1e4, 1e-4, 8.0)])
 def test_only_a_recent_large_response_predicts_a_much_larger_one(measured_bytes: float, measured_s: float, expected_s: float) -> None:
-    link = replace(UNKNOWN_LINK, rate_bytes_per_s=5e5, answer_bytes=measured_bytes, answer_s=measured_s)
-    assert assume_downlink(link, 8_000_000).expect_answer_s(8e6) == pytest.approx(expected_s)
+    link = replace(UNKNOWN_LINK, rate_bytes_per_s=5e5, response_bytes=measured_bytes, response_s=measured_s)
+    assert assume_downlink(link, 8_000_000).expect_response_s(8e6) == pytest.approx(expected_s)
 
 
 def test_the_size_of_responses_is_learned(device: DeviceMachine) -> None:
@@ -60,4 +60,4 @@ def test_the_size_of_responses_is_learned(device: DeviceMachine) -> None:
     reply = received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.0, source="up")
     device.handle(replace(reply, num_bytes=3000))
     seen = offload(device, 2, 800)
-    assert (seen.answer_bytes, seen.links[0].answer_s) == (6000, 0.0)
+    assert (seen.response_bytes, seen.links[0].response_s) == (6000, 0.0)

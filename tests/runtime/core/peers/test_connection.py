@@ -115,7 +115,7 @@ def test_a_silent_node_is_lost_after_three_heartbeats() -> None:
 
 
 def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
-    """Its late answers to the pings are no round-trip times."""
+    """Its late replies to the pings are no round-trip times."""
     up = Connection(period_s=0.1, timeout_s=0.32)
     pings: list[int] = []
     for at_ms in range(1000, 5000, 10):
@@ -150,7 +150,7 @@ def test_a_closed_connection_loses_the_node_at_once() -> None:
 
 
 def test_a_message_on_its_way_is_no_silence() -> None:
-    """A slow link carries a large answer for longer than the timeout."""
+    """A slow link carries a large reply for longer than the timeout."""
     up = Connection(period_s=0.1, timeout_s=0.32)
     up.note_message(1.0)
     for tenth in range(20):

@@ -47,8 +47,8 @@ def test_a_deadline_is_converted_to_the_clock_of_the_peer() -> None:
     """What the peer sends at 500 s on its clock arrives here at 2 s."""
     link = measured()
     date_receipt(link, 500.0, 0, 2.0)
-    assert convert_deadline_s(link, 3.0, answer_s=0.1, slack_s=0.5) == pytest.approx(500.9)
-    assert convert_deadline_s(link, 3.0, answer_s=9.0, slack_s=0.5) == pytest.approx(500.75)
+    assert convert_deadline_s(link, 3.0, response_s=0.1, slack_s=0.5) == pytest.approx(500.9)
+    assert convert_deadline_s(link, 3.0, response_s=9.0, slack_s=0.5) == pytest.approx(500.75)
 
 
 def test_pings_behind_uploads_do_not_lengthen_the_delay() -> None:
@@ -171,4 +171,4 @@ def test_responses_that_queue_on_the_downlink_must_leave_earlier() -> None:
     date_receipt(link, 0.0, 0, 2.0)
     for _ in range(100):
         date_receipt(link, 0.0, 5000, 2.03)
-    assert convert_deadline_s(link, 3.0, answer_s=0.005, slack_s=0.5) == pytest.approx(0.97, abs=1e-4)
+    assert convert_deadline_s(link, 3.0, response_s=0.005, slack_s=0.5) == pytest.approx(0.97, abs=1e-4)

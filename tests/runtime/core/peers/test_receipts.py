@@ -36,7 +36,7 @@ def test_one_reply_measures_both_directions_whatever_the_servers_clock_shows(off
     device.handle(replace(received(result, [LOGITS], at_s=1.72, source="up"), num_bytes=2_000_000))
     link = up.view_link(1.72)
     assert link.rate_bytes_per_s == pytest.approx(send.num_bytes / 0.2, rel=0.005)
-    assert link.expect_answer_s(1_000_000) == pytest.approx(0.2, rel=0.005)
+    assert link.expect_response_s(1_000_000) == pytest.approx(0.2, rel=0.005)
     assert not up.list_transfers()
 
 

@@ -32,7 +32,7 @@ FILTERS = np.float32([[0, 0, 1], [0, 1, 0], [1, 0, 0]]).reshape(3, 3, 1, 1)
 
 
 class Colours(nn.Module):
-    """A network whose answer is the strongest colour, once it has its weights."""
+    """A network whose prediction is the strongest colour, once it has its weights."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -118,13 +118,13 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
         helper.make_node("Concat", ["sizes", "rest"], ["target"], axis=0),
         helper.make_node("Reshape", ["d", "target"], ["e"]),
         helper.make_node("MatMul", ["e", "last"], ["f"]),
-        helper.make_node("Softmax", ["f"], ["answer"], axis=1),
+        helper.make_node("Softmax", ["f"], ["prediction_type"], axis=1),
     ]
     tensors = [numpy_helper.from_array(array, name) for name, array in arrays.items()]
     inputs = [helper.make_tensor_value_info("image", TensorProto.FLOAT, shape)]
     inputs += [helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims) for tensor in tensors]
-    answer = helper.make_tensor_value_info("answer", TensorProto.FLOAT, [batch, 3])
-    graph = helper.make_graph(nodes, "colours", inputs, [answer], initializer=tensors)
+    prediction = helper.make_tensor_value_info("prediction_type", TensorProto.FLOAT, [batch, 3])
+    graph = helper.make_graph(nodes, "colours", inputs, [prediction], initializer=tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", opset)], ir_version=6)
 
 

@@ -29,7 +29,7 @@ TOPICS = np.eye(NUM_CLASSES, dtype=np.float32)[np.arange(NUM_TOKENS) % NUM_CLASS
 
 
 class Votes(nn.Module):
-    """A text classifier whose answer is the class of most tokens, without the padding."""
+    """A text classifier whose prediction is the class of most tokens, without the padding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -59,13 +59,13 @@ def votes_graph() -> onnx.ModelProto:
         helper.make_node("Unsqueeze", ["d", "last_axis"], ["e"]),
         helper.make_node("Mul", ["c", "e"], ["f"]),
         helper.make_node("ReduceSum", ["f", "time_axis"], ["g"], keepdims=0),
-        helper.make_node("MatMul", ["g", "weight"], ["answer"]),
+        helper.make_node("MatMul", ["g", "weight"], ["prediction_type"]),
     ]
     arrays = {"topics": TOPICS, "weight": np.eye(NUM_CLASSES, dtype=np.float32), "last_axis": np.int64([2]), "time_axis": np.int64([1])}
     tensors = [numpy_helper.from_array(array, name) for name, array in arrays.items()]
     inputs = [helper.make_tensor_value_info(name, TensorProto.INT64, ["N", "T"]) for name in ("attention_mask", "input_ids")]
-    answer = helper.make_tensor_value_info("answer", TensorProto.FLOAT, ["N", NUM_CLASSES])
-    graph = helper.make_graph(nodes, "votes", inputs, [answer], initializer=tensors)
+    prediction = helper.make_tensor_value_info("prediction_type", TensorProto.FLOAT, ["N", NUM_CLASSES])
+    graph = helper.make_graph(nodes, "votes", inputs, [prediction], initializer=tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", 13)], ir_version=8)
 
 
@@ -105,7 +105,7 @@ def test_texts_with_a_mask(kind: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_labels_can_be_the_answers_of_the_network(tmp_path: Path) -> None:
+def test_labels_can_be_the_predictions_of_the_network(tmp_path: Path) -> None:
     """Labels in the file are then ignored, and the file's names of classes are used."""
     data = texts() | {"labels": np.zeros(40, int), "classes": np.array(["sports", "arts", "science"])}
     manifest = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(unlabelled=save(tmp_path / "texts.npz", **data))), tmp_path))
@@ -135,8 +135,8 @@ class Transformer(nn.Module):
         """int64 [N, T] and bool [N, T] -> logits [N, NUM_CLASSES]"""
         x = self.embed(ids)
         x = x + self.attend(x, x, x, key_padding_mask=padding, need_weights=False)[0]
-        answer: torch.Tensor = self.last(x.masked_fill(padding[..., None], 0.0).sum(1))
-        return answer
+        prediction: torch.Tensor = self.last(x.masked_fill(padding[..., None], 0.0).sum(1))
+        return prediction
 
 
 @pytest.mark.long
@@ -158,7 +158,7 @@ def test_masks_can_be_boolean(tmp_path: Path) -> None:
 
 
 class Signs(nn.Module):
-    """A network with two optional inputs, whose answer has the name of an operation in it."""
+    """A network with two optional inputs, whose prediction has the name of an operation in it."""
 
     def forward(self, plus: torch.Tensor | None = None, minus: torch.Tensor | None = None) -> dict[str, torch.Tensor]:
         """float32 [N, 3] -> its mean, or the negative of it"""
@@ -187,7 +187,7 @@ class Counting(nn.Module):
 
 
 def test_a_module_with_a_state_is_refused(tmp_path: Path) -> None:
-    """Its export would give the same answer each time."""
+    """Its export would give the same prediction each time."""
     with pytest.raises(InvalidModel, match="make the state an input"):
         build_spec(add_spec(f"{__name__}:Counting", ModelOptions(shape=(1, 3))), tmp_path)
 
@@ -204,8 +204,8 @@ class Motion(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, T] -> logits [N, 3]"""
-        answer: torch.Tensor = self.last(torch.relu(self.second(torch.relu(self.first(x)))).mean(2))
-        return answer
+        prediction: torch.Tensor = self.last(torch.relu(self.second(torch.relu(self.first(x)))).mean(2))
+        return prediction
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")

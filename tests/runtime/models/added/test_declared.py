@@ -13,12 +13,12 @@ from torch import nn
 from drlctl.frontends.inference_protocol import InferenceRequest, encode_outputs
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
-from drlctl.runtime.inference.answers import find_best_class
+from drlctl.runtime.inference.predictions import find_best_class
 from drlctl.runtime.models.added.published import read_published_settings
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.training.model import _check_trainable
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, paint, write
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, arrays, paint, predictions, write
 
 RED, _, BLUE = np.tile(255 * np.eye(3, dtype=np.uint8).reshape(3, 1, 3, 1, 1), (16, 16))
 NAMES = "{0: 'red', 1: 'green', 2: 'blue'}"
@@ -77,7 +77,7 @@ def test_data_with_other_names_than_the_files_are_refused(tmp_path: Path) -> Non
     [({"mean": (120.0,), "std": (60.0,)}, [2.25, -2, -2]), ({"mean": (120.0,)}, [135, -120, -120]), ({"std": (255.0,)}, [1, 0, 0])],
 )
 def test_numbers_for_levels_of_0_to_255_are_understood(options: dict[str, Any], seen: list[float], tmp_path: Path) -> None:
-    np.testing.assert_allclose(answers(add(write_colours(tmp_path), **options), [RED])[0][0], [seen], rtol=1e-5)
+    np.testing.assert_allclose(predictions(add(write_colours(tmp_path), **options), [RED])[0][0], [seen], rtol=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -101,12 +101,12 @@ def test_a_single_score_decides_between_two_classes(last: str, tmp_path: Path) -
     engine = add(file, data=paint(tmp_path, blue="blue", red="red"), **PLAIN)
     manifest = engine.manifest
     assert (manifest.variants["fp32"].accuracy["test"], manifest.warnings) == ((1,), ())
-    [red], [blue] = (answers(engine, [image])[0] for image in (RED, BLUE))
+    [red], [blue] = (predictions(engine, [image])[0] for image in (RED, BLUE))
     assert red.shape == (1, 1)
     assert find_best_class(manifest, [red]) == pytest.approx((1, 0.574443))
     assert find_best_class(manifest, [blue]) == pytest.approx((0, 0.880797))
     batch = np.concatenate([red, blue])
-    assert find_best_class(manifest, [batch]) is None, "two answers are not the scores of two classes"
+    assert find_best_class(manifest, [batch]) is None, "two predictions are not the scores of two classes"
 
     asked = msgspec.convert(
         {
@@ -126,9 +126,9 @@ def test_a_single_sigmoid_with_exchanged_classes_has_no_accuracy(tmp_path: Path)
     assert "another one would give 100%" in manifest.warnings[0]
 
 
-@pytest.mark.parametrize(("last", "answer"), [("Sigmoid", "class"), ("Identity", "tensors")])
-def test_without_labels_only_a_sigmoid_makes_one_number_a_class(last: str, answer: str, tmp_path: Path) -> None:
-    assert add_spec(str(write_redness(tmp_path, last)), ModelOptions(unlabelled=paint(tmp_path, red="red"))).answer == answer
+@pytest.mark.parametrize(("last", "prediction_type"), [("Sigmoid", "class"), ("Identity", "tensors")])
+def test_without_labels_only_a_sigmoid_makes_one_number_a_class(last: str, prediction: str, tmp_path: Path) -> None:
+    assert add_spec(str(write_redness(tmp_path, last)), ModelOptions(unlabelled=paint(tmp_path, red="red"))).prediction_type == prediction
 
 
 def make_yes_or_no() -> nn.Module:
@@ -138,6 +138,6 @@ def make_yes_or_no() -> nn.Module:
 @pytest.mark.slow
 def test_the_sigmoid_of_a_module_is_found_and_jobs_refuse_it() -> None:
     spec = add_spec(f"{__name__}:make_yes_or_no", ModelOptions(shape=(1, 3)))
-    assert (spec.answer, spec.reading.is_binary, spec.reading.scores) == (CLASS, True, "probabilities")
+    assert (spec.prediction_type, spec.reading.is_binary, spec.reading.scores) == (CLASS, True, "probabilities")
     with pytest.raises(InvalidModel, match="two outputs"):
         _check_trainable(spec, CLASS)

@@ -19,7 +19,7 @@ from drlctl.runtime.inference.engine import make_random_inputs
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import graph_variants
-from tests.runtime.models.onnx_files import COLOURS, EYE, add, answers, arrays, assert_like_file, paint, write
+from tests.runtime.models.onnx_files import COLOURS, EYE, add, arrays, assert_like_file, paint, predictions, write
 
 RNG = np.random.default_rng(0)
 IMAGE = RNG.random((1, 3, 16, 16), np.float32)
@@ -75,7 +75,7 @@ def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     other = RNG.random((2, 3, 9, 31), np.float32)
     for image in (IMAGE, other):
         assert_like_file(engine, file, image)
-    assert {outputs[0].shape for variant in ("int8", "fp16") for outputs in answers(engine, [other], variant)} == {(2, 8)}
+    assert {outputs[0].shape for variant in ("int8", "fp16") for outputs in predictions(engine, [other], variant)} == {(2, 8)}
     with pytest.raises(InvalidTensor, match=r"float32\[\?, 3, \?, \?\], an image file, or uint8\[1, 3, 16, 16\]; got float32\[1, 4"):
         engine.run("fp32", 0, 1, None, [np.zeros((1, 4, 16, 16), np.float32)])
 
@@ -168,7 +168,7 @@ def test_a_classical_model_has_its_own_classes(tmp_path: Path) -> None:
     assert (manifest.classes, manifest.variants["fp32"].accuracy["test"]) == (("low", "middle", "high"), (1.0,))
     assert "offloaded as a whole" in manifest.notes[0]
     rows = np.float32([[np.nan, 0, 1], [0, 1, 0]])
-    ((label, shares),) = answers(engine, [rows])
+    ((label, shares),) = predictions(engine, [rows])
     expected_label, maps = ort.InferenceSession(file).run(None, {"x": rows})
     assert to_texts(label).tolist() == expected_label.tolist() == ["high", "middle"]
     assert shares.tolist() == [[row[name] for name in manifest.classes] for row in maps]
@@ -178,9 +178,9 @@ def test_texts_are_inputs(tmp_path: Path) -> None:
     """They cross links as bytes."""
     body = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["süß", "sour"], values_int64s=[1, 2], default_int64=0>(words)'
     engine = add(write(tmp_path, f"(string[N] words) => (int64[N] y) {{ {body} }}"), example=arrays(tmp_path, words=["sour"]))
-    assert answers(engine, [to_message(np.array(["süß", "", "sour"]))])[0][0].tolist() == [1, 0, 2]
+    assert predictions(engine, [to_message(np.array(["süß", "", "sour"]))])[0][0].tolist() == [1, 0, 2]
     with pytest.raises(InvalidTensor, match="UTF-8"):
-        answers(engine, [np.uint8([[255, 254]])])
+        predictions(engine, [np.uint8([[255, 254]])])
 
 
 def test_a_random_model_is_offloaded_whole(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_an_input_that_needs_more_memory_than_there_is_fails_alone(tmp_path: Pat
     file = write(tmp_path, "(float[T,1] x) => (float y) { t = Transpose(x)  a = MatMul(x, t)  y = ReduceSum<keepdims=0>(a) }")
     engine = add(file)
     with pytest.raises(OutOfMemory, match="Available memory"):
-        answers(engine, [np.ones((1_000_000, 1), np.float32)])
+        predictions(engine, [np.ones((1_000_000, 1), np.float32)])
     assert_like_file(engine, file, np.ones((100, 1), np.float32))
 
 
@@ -204,7 +204,7 @@ def test_an_index_outside_its_table_is_the_clients_fault(tmp_path: Path) -> None
     """The node that computes it has no fault."""
     engine = add(write(tmp_path, "(int64[1,2] ids) => (float[1,2,3] y) { y = Gather(w, ids) }", w=EYE))
     with pytest.raises(InvalidTensor, match="does not take these tensors"):
-        answers(engine, [np.array([[0, 3]])])
+        predictions(engine, [np.array([[0, 3]])])
 
 
 # ----------------------------------------------------------------
@@ -221,7 +221,7 @@ def doubled(model: onnx.ModelProto, weight: str) -> onnx.ModelProto:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("segment", [(3, 5, 0), (1, 3, None)], ids=["after a cut", "between two cuts"])
-def test_a_cut_that_changes_the_answer_is_not_kept(segment: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cut_that_changes_the_prediction_is_not_kept(segment: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The others stay."""
     extract = StagedGraph.extract
 
@@ -255,7 +255,7 @@ def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkey
     """One that fails is left out, with the reason."""
     monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.replace_model(doubled(graph.model, "w"), {}))
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
-    options = {"unlabelled": paint(tmp_path, red="red"), "mean": (0.0,), "std": (1.0,), "answer": "tensors"}
+    options = {"unlabelled": paint(tmp_path, red="red"), "mean": (0.0,), "std": (1.0,), "prediction_type": "tensors"}
     manifest = add(file, variants=("fp32", "int8", "fp16"), **options).manifest
     found = {name: (info.largest_difference, info.accuracy["test"]) for name, info in manifest.variants.items()}
     assert found == {"fp32": (pytest.approx(0, abs=1e-6), (1.0,)), "fp16": (pytest.approx(1), (0.0,))}

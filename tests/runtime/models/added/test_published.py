@@ -114,7 +114,7 @@ def test_sound(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("architecture", "keys", "answer", "boxes"),
+    ("architecture", "keys", "prediction_type", "boxes"),
     [
         ("ViTForImageClassification", {"problem_type": None}, "class", None),
         ("BertForSequenceClassification", {"problem_type": "multi_label_classification"}, "labels", None),
@@ -128,22 +128,24 @@ def test_sound(tmp_path: Path) -> None:
         ("BertModel", {}, "tensors", None),
     ],
 )
-def test_the_architecture_gives_the_answer(architecture: str, keys: dict[str, Any], answer: str, boxes: str | None, tmp_path: Path) -> None:
+def test_the_architecture_gives_the_prediction(
+    architecture: str, keys: dict[str, Any], prediction: str, boxes: str | None, tmp_path: Path
+) -> None:
     settings, _ = read(tmp_path, {CONFIG: {"architectures": [architecture], "id2label": PETS, **keys}})
-    assert (settings.answer, settings.boxes) == (answer, boxes)
-    assert settings.classes == (None if answer == "tensors" else ("cat", "dog"))
+    assert (settings.prediction_type, settings.boxes) == (prediction, boxes)
+    assert settings.classes == (None if prediction == "tensors" else ("cat", "dog"))
 
 
 def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "timm.data", None)
     config = {"num_classes": 2, "pretrained_cfg": {"tag": "in1k", "crop_pct": 0.95}}
     settings, _ = read(tmp_path, {CONFIG: config})
-    assert (settings.answer, settings.resize, settings.rounding, settings.classes) == ("class", 235, "even", None)
+    assert (settings.prediction_type, settings.resize, settings.rounding, settings.classes) == ("class", 235, "even", None)
     assert read(tmp_path, {CONFIG: config | {"label_names": ["cat", "dog"]}})[0].classes == ("cat", "dog")
 
 
 @pytest.mark.parametrize(
-    ("keys", "answer", "boxes", "fit"),
+    ("keys", "prediction_type", "boxes", "fit"),
     [
         ({"args": "{'nms': False}", "end2end": "False"}, "boxes", "yolov8", "letterbox"),
         ({"args": "{'nms': True}"}, "boxes", "rows", "letterbox"),
@@ -153,10 +155,10 @@ def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         ({"task": "classify", "imgsz": "[64, 64]"}, "class", None, "crop"),
     ],
 )
-def test_ultralytics(keys: dict[str, str], answer: str, boxes: str | None, fit: str) -> None:
+def test_ultralytics(keys: dict[str, str], prediction: str, boxes: str | None, fit: str) -> None:
     settings, _ = merge(read_published_settings(None, YOLO | keys))
-    assert (settings.answer, settings.boxes, settings.fit) == (answer, boxes, fit)
-    assert settings.classes == (None if answer == "tensors" else ("cat", "o'clock"))
+    assert (settings.prediction_type, settings.boxes, settings.fit) == (prediction, boxes, fit)
+    assert settings.classes == (None if prediction == "tensors" else ("cat", "o'clock"))
 
 
 @pytest.mark.parametrize(

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
-from drlctl.runtime.inference.answers import find_best_class, is_answer, read_class_probabilities
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.predictions import find_best_class, is_prediction, read_class_probabilities
 from drlctl.runtime.models.added.description import describe
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, assert_like_file, paint, write
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, arrays, assert_like_file, paint, predictions, write
 
 RED = np.zeros((1, 3, 16, 16), np.uint8)
 RED[:, 0] = 255
@@ -44,7 +44,7 @@ def settings(engine: Engine) -> dict[str, tuple[str, str]]:
 def test_the_network_sees_the_values_of_the_settings(options: dict[str, Any], seen: list[float], tmp_path: Path) -> None:
     """An option changes only its own setting.  The others are called assumed."""
     engine = add(classifier(tmp_path), unlabelled=paint(tmp_path, red="red"), **options)
-    np.testing.assert_allclose(answers(engine, [RED])[0][0], [seen], rtol=1e-5)
+    np.testing.assert_allclose(predictions(engine, [RED])[0][0], [seen], rtol=1e-5)
     for name in ("scale", "mean", "std", "colours"):
         assert engine.manifest.origins[name] == ("option" if name in options else "assumed")
 
@@ -55,7 +55,7 @@ def test_the_configuration_beside_a_file_is_used_after_the_options(tmp_path: Pat
     (tmp_path / "preprocessor_config.json").write_text(json.dumps({"image_mean": [0.5] * 3, "image_std": [0.5] * 3, "size": 16}))
     (tmp_path / "config.json").write_text(json.dumps({"id2label": {"0": "red", "1": "green", "2": "blue"}}))
     engine = add(classifier(tmp_path), std=(0.25,))
-    np.testing.assert_allclose(answers(engine, [RED])[0][0], [[2, -2, -2]], rtol=1e-5)
+    np.testing.assert_allclose(predictions(engine, [RED])[0][0], [[2, -2, -2]], rtol=1e-5)
     assert [settings(engine)[option] for option in ("--mean", "--std", "--classes")] == [
         ("0.5", "preprocessor_config.json"),
         ("0.25", "option"),
@@ -68,7 +68,7 @@ def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> N
     """The file is served, with a warning."""
     (tmp_path / "config.json").write_text(json.dumps({"architectures": ["ViTForImageClassification"], "id2label": {"0": "a", "1": "b"}}))
     manifest = add(classifier(tmp_path)).manifest
-    assert (manifest.answer, manifest.classes) == ("class", ("0", "1", "2"))
+    assert (manifest.prediction_type, manifest.classes) == ("class", ("0", "1", "2"))
     assert "what config.json says about the outputs is not used" in manifest.warnings[0]
 
 
@@ -80,8 +80,8 @@ def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> N
         {"padding": 0},
         {"resize": 8},
         {"resize": 32, "fit": "stretch"},
-        {"answer": "tensors", "scores": "logits"},
-        {"answer": "tensors", "classes": ("a", "b", "c")},
+        {"prediction_type": "tensors", "scores": "logits"},
+        {"prediction_type": "tensors", "classes": ("a", "b", "c")},
         {"dtype": "int64"},
     ],
     ids=str,
@@ -105,15 +105,15 @@ def test_the_makers_settings_follow_the_graph_and_the_options(tmp_path: Path) ->
 def test_channels_can_be_last_where_the_file_does_not_say(tmp_path: Path) -> None:
     """Then --input does."""
     engine = add(write(tmp_path, "(float[N,H,W,C] x) => (float[N,H,W,C] y) { y = Neg(x) }"), shape=(1, 16, 16, 3), **PLAIN)
-    assert answers(engine, [RED])[0][0][0, 0, 0].tolist() == [-1, 0, 0]
+    assert predictions(engine, [RED])[0][0][0, 0, 0].tolist() == [-1, 0, 0]
 
 
 @pytest.mark.slow
 def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
-    """Other values that are not finite are no answer."""
+    """Other values that are not finite are no prediction."""
     manifest = add(classifier(tmp_path), **PLAIN).manifest
     assert find_best_class(manifest, [np.float32([[0, -np.inf, 0]])]) == (0, 0.5)
-    valid = [is_answer(manifest, "fp32", 0, [np.float32([[0, value, 0]])]) for value in (-np.inf, np.inf, np.nan)]
+    valid = [is_prediction(manifest, "fp32", 0, [np.float32([[0, value, 0]])]) for value in (-np.inf, np.inf, np.nan)]
     assert valid == [True, False, False]
 
 
@@ -138,17 +138,17 @@ def test_the_confidence_is_the_networks_own(ending: str, tmp_path: Path) -> None
     """A softmax is neither removed nor applied twice."""
     file = classifier(tmp_path, ending, np.log(np.float32(8)) * EYE)
     engine = add(file, **PLAIN)
-    assert find_best_class(engine.manifest, answers(engine, [RED])[0]) == (0, pytest.approx(0.8))
+    assert find_best_class(engine.manifest, predictions(engine, [RED])[0]) == (0, pytest.approx(0.8))
     assert_like_file(engine, file, np.float32(RED / 255))
 
 
 @pytest.mark.slow
 def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
     """A sigmoid with names of classes means labels.  Logits of labels need the option."""
-    for ending, options in (("y = Sigmoid(z)", {}), ("y = Identity(z)", {"answer": "labels"})):
+    for ending, options in (("y = Sigmoid(z)", {}), ("y = Identity(z)", {"prediction_type": "labels"})):
         engine = add(classifier(tmp_path, ending, np.log(np.float32([[4, 9, 0.25]] * 3))), classes=("a", "b", "c"), **PLAIN, **options)
-        outputs = answers(engine, [RED])[0]
-        assert (engine.manifest.answer, find_best_class(engine.manifest, outputs)) == ("labels", None)
+        outputs = predictions(engine, [RED])[0]
+        assert (engine.manifest.prediction_type, find_best_class(engine.manifest, outputs)) == ("labels", None)
         assert read_class_probabilities(engine.manifest, outputs) == pytest.approx([0.8, 0.9, 0.2])
 
 
@@ -162,7 +162,7 @@ def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dic
     """It has the shape of logits."""
     options = options or {"example": arrays(tmp_path, x=np.float32(RED))}
     manifest = add(classifier(tmp_path, ending, name=name), **options).manifest
-    assert (manifest.answer, manifest.classes, manifest.origins["answer"]) == ("tensors", (), "not known")
+    assert (manifest.prediction_type, manifest.classes, manifest.origins["prediction_type"]) == ("tensors", (), "not known")
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] first, float[1,3] second) {{ {body} }}", w=EYE, v=EYE[::-1])
     images = paint(tmp_path, blue="blue", green="lime", red="red")
     plain = add(file, unlabelled=images, **PLAIN)
-    assert (len(plain.manifest.exit_ends), plain.manifest.answer) == (1, "tensors")
+    assert (len(plain.manifest.exit_ends), plain.manifest.prediction_type) == (1, "tensors")
     assert_like_file(plain, file, np.float32(RED))
     with pytest.raises(InvalidModel, match="name it with --output, or give --exits"):
         add(file, data=images)
@@ -187,8 +187,8 @@ def test_keypoints_are_no_classes(tmp_path: Path) -> None:
     text = f"(float[1,3,32,32] x) => (float[1,56,21] y) {{ {COLOURS}  small = MatMul(rgb, w)  y = Add(small, rows) }}"
     weights = {"w": np.zeros((3, 1), np.float32), "rows": np.full((1, 56, 21), 20, np.float32)}
     file = write(tmp_path, text, {"task": "pose", "names": "{0: 'person'}", "imgsz": "[32, 32]"}, **weights)
-    assert (add(file).manifest.answer, settings(add(file))["--fit"][1]) == ("tensors", "metadata of Ultralytics")
-    assert add(write(tmp_path, text, **weights), **PLAIN).manifest.answer == "tensors"
+    assert (add(file).manifest.prediction_type, settings(add(file))["--fit"][1]) == ("tensors", "metadata of Ultralytics")
+    assert add(write(tmp_path, text, **weights), **PLAIN).manifest.prediction_type == "tensors"
 
 
 @pytest.mark.slow
@@ -219,12 +219,12 @@ def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
     images = paint(tmp_path, crane="blue", frog="lime")
     with pytest.raises(InvalidDataset, match="several outputs of the network are called 'crane'"):
         add(classifier(tmp_path), data=images, classes=("crane", "frog", "crane"))
-    assert add(classifier(tmp_path), unlabelled=images, classes=("crane", "frog", "crane")).manifest.answer == "class"
+    assert add(classifier(tmp_path), unlabelled=images, classes=("crane", "frog", "crane")).manifest.prediction_type == "class"
 
 
 @pytest.mark.slow
 def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
-    """It names the likely causes.  Here, another order of the classes would explain every answer."""
+    """It names the likely causes.  Here, another order of the classes would explain every prediction."""
     images = paint(tmp_path, blue="blue", green="lime", red="red")
     (warning,) = add(classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=images).manifest.warnings
     assert all(part in warning for part in ("0.0% is near chance", "--classes): another one would give 100%", "--mean", "--bgr"))

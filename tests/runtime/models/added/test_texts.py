@@ -17,12 +17,12 @@ from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.graph.onnx_file import read_graph
-from drlctl.runtime.models.graph.pooling import pool_answers
+from drlctl.runtime.models.graph.pooling import pool_predictions
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.storage.files import write_atomically
-from tests.runtime.models.onnx_files import answers, arrays, write
+from tests.runtime.models.onnx_files import arrays, predictions, write
 
 TABLE = np.array([[50, 50], [1, -2], [4, -8], [-2, -5]], np.float32)
 """The vector of each token.  0 is the padding."""
@@ -54,14 +54,14 @@ def write_encoder(folder: Path) -> str:
 def test_a_file_gets_the_declared_pooling_without_its_padding(config: dict[str, Any], expected: list[float], tmp_path: Path) -> None:
     declare(tmp_path, config)
     spec = add_spec(write_encoder(tmp_path), ModelOptions())
-    assert (spec.answer, spec.reading.outputs) == ("embedding", (1,))
+    assert (spec.prediction_type, spec.reading.outputs) == ("embedding", (1,))
     outputs = wrap_onnx_model(read_graph(Path(str(spec.graph))))([IDS, np.sign(IDS)])
     np.testing.assert_array_equal(outputs["last_hidden_state"], TABLE[IDS])
     np.testing.assert_allclose(outputs["sentence_embedding"], [expected], rtol=1e-5)
 
 
 def test_without_a_mask_all_tokens_count() -> None:
-    network = pool_answers(lambda inputs: {"tokens": TABLE[inputs[0]]}, ["mean"], ["input_ids"])
+    network = pool_predictions(lambda inputs: {"tokens": TABLE[inputs[0]]}, ["mean"], ["input_ids"])
     np.testing.assert_allclose(network([IDS])["sentence_embedding"], TABLE[IDS].mean(axis=1), rtol=1e-5)
 
 
@@ -76,9 +76,9 @@ def test_without_a_mask_all_tokens_count() -> None:
 def test_a_pooling_that_would_not_be_the_makers_is_refused(config: dict[str, Any], further: list[str], tmp_path: Path) -> None:
     declare(tmp_path, config, *further)
     file = write_encoder(tmp_path)
-    with pytest.raises(InvalidModel, match="--answer tensors"):
+    with pytest.raises(InvalidModel, match="--prediction-type tensors"):
         add_spec(file, ModelOptions())
-    assert len(add_spec(file, ModelOptions(settings=Settings(answer="tensors"))).own_outputs) == 1
+    assert len(add_spec(file, ModelOptions(settings=Settings(prediction_type="tensors"))).own_outputs) == 1
 
 
 def test_an_encoder_that_declares_no_pooling_gets_a_warning(tmp_path: Path) -> None:
@@ -105,7 +105,7 @@ def test_a_module_of_the_hub_is_pooled_at_any_length(has_data: bool, tmp_path: P
     for ids in (np.array([[2]]), np.arange(31)[None] % 4):
         assert engine.manifest.own_inputs[0].allows(ids.shape)
         mean = TABLE[ids[ids > 0]].mean(axis=0) + 1
-        for _, embedding in answers(engine, [ids, np.sign(ids)]):
+        for _, embedding in predictions(engine, [ids, np.sign(ids)]):
             np.testing.assert_allclose(embedding, [mean / np.linalg.norm(mean)], rtol=1e-5)
 
 

@@ -22,7 +22,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, answers, arrays, paint, write
+from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, arrays, paint, predictions, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs", "_small_layers_gain_time")]
 
@@ -83,8 +83,8 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
     assert rows[0][0].shape == (1, 3, 96, 96)
     assert manifest.any_batch("int8-96", *manifest.whole_segment)
     batched = engine.run_batch("int8-96", *manifest.whole_segment, rows)
-    for outputs in (*batched, *(outputs for row in rows for outputs in answers(engine, row, "int8-96"))):
-        np.testing.assert_allclose(outputs, answers(engine, [pixels])[0], atol=0.05)
+    for outputs in (*batched, *(outputs for row in rows for outputs in predictions(engine, row, "int8-96"))):
+        np.testing.assert_allclose(outputs, predictions(engine, [pixels])[0], atol=0.05)
 
     batch = np.concatenate([tensor, tensor])
     assert not manifest.fits_all_variants([make_tensor_spec(batch)])
@@ -93,17 +93,21 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("shape", "tail", "answer", "reason"),
+    ("shape", "tail", "prediction_type", "reason"),
     [
         ("1,3", "flat = Flatten(b)  y = MatMul(flat, head)", "class", "the graph fixes the size of its input"),
         ("1,3,16,16", "y = Conv(b, same)", "map", "it returns float32[1, 3, 8, 8], but the full model float32[1, 3, 16, 16]"),
         ("1,3,1,1", "c = GlobalAveragePool(b)  y = Conv(c, same)", "tensors", "may have coordinates"),
     ],
 )
-def test_a_resolution_that_cannot_keep_the_signature_is_left_out(tmp_path: Path, shape: str, tail: str, answer: str, reason: str) -> None:
+def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
+    tmp_path: Path, shape: str, tail: str, prediction: str, reason: str
+) -> None:
     text = f"(float[1,3,16,16] x) => (float[{shape}] y) {{ a = Conv(x, same)  b = Relu(a)  {tail} }}"
     file = write(tmp_path, text, same=EYE[:, :, None, None], head=np.ones((768, 3), np.float32))
-    manifest = add_file(file, unlabelled=colours(tmp_path), variants=("fp32", "fp32-8"), settings=Settings(answer=answer)).manifest
+    manifest = add_file(
+        file, unlabelled=colours(tmp_path), variants=("fp32", "fp32-8"), settings=Settings(prediction_type=prediction)
+    ).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any(reason in note for note in manifest.notes), manifest.notes
 
@@ -129,7 +133,7 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
     )
     manifest = engine.manifest
     assert manifest.evidence[variant].agreement == 1
-    for outputs in answers(engine, [manifest.decode(np.fromfile(tmp_path / "images/blue/0.png", np.uint8))], variant):
+    for outputs in predictions(engine, [manifest.decode(np.fromfile(tmp_path / "images/blue/0.png", np.uint8))], variant):
         assert outputs[0].shape == (1, 7, 16)
         np.testing.assert_allclose(find_objects(outputs, manifest.reading, (32, 32)), [[8, 12, 24, 20, 2, 0.9]], atol=1e-3)
 
@@ -142,10 +146,10 @@ def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_p
     alone = Engine(ensure_model("odd"))
     engine = add_file(write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1]), data=images, other_models=("small=odd",))
     file = np.fromfile(tmp_path / "images/red/0.png", np.uint8)
-    (expected,) = answers(alone, [alone.manifest.decode(file)])[0]
+    (expected,) = predictions(alone, [alone.manifest.decode(file)])[0]
     pixels = engine.manifest.decode(file)
     for given in (engine.manifest.decode(file, "small"), pixels, OwnInputs(engine.manifest).normalise(pixels)):
-        for (logits,) in (*answers(engine, [given], "small"), *engine.run_to_cuts("small", [given])[1:]):
+        for (logits,) in (*predictions(engine, [given], "small"), *engine.run_to_cuts("small", [given])[1:]):
             np.testing.assert_allclose(softmax(logits), expected, atol=1e-5)
 
 
@@ -157,7 +161,7 @@ def test_models_for_tables_can_be_variants_but_only_of_their_like(tmp_path: Path
     add(tmp_path, "swapped", text, data, EYE, classes=("0", "2", "1"))
     add(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE)
     file = write(tmp_path, text, order=3 * EYE)
-    np.testing.assert_allclose(answers(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][0], 2 * rows)
+    np.testing.assert_allclose(predictions(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][0], 2 * rows)
     for other, reason in (("swapped", "another order"), ("images", "not of the same kind")):
         with pytest.raises(InvalidModel, match=reason):
             add_file(file, data=data, other_models=(f"small={other}",))

@@ -26,7 +26,7 @@ from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
 from drlctl.workflows.modelling.building import report
 from tests.drlctl.bundles import pretrained_bundle
-from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, write
+from tests.runtime.models.onnx_files import EYE, PLAIN, add, arrays, predictions, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
 
@@ -152,13 +152,13 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
     assert list_choices(tmp_path, 'lossy.always=["int8"]') == {"int8"}
     assert list_choices(tmp_path, 'lossy.always=["jpeg90/2"]') == {"jpeg90/2"}
     for number, lamp in enumerate((RED, BLUE)):
-        assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
+        assert {outputs[0].argmax() for outputs in predictions(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-@pytest.mark.parametrize(("answer", "shape"), [("labels", (3,)), ("sequence", (5, 3)), ("map", (4, 4, 3)), ("embedding", (5, 3))])
-def test_each_kind_of_answer_has_evidence_that_can_fail(
-    tmp_path: Path, break_int8: Callable[..., None], answer: str, shape: tuple[int, ...], is_broken: bool
+@pytest.mark.parametrize(("prediction_type", "shape"), [("labels", (3,)), ("sequence", (5, 3)), ("map", (4, 4, 3)), ("embedding", (5, 3))])
+def test_each_kind_of_prediction_has_evidence_that_can_fail(
+    tmp_path: Path, break_int8: Callable[..., None], prediction: str, shape: tuple[int, ...], is_broken: bool
 ) -> None:
     break_int8("last", (2, 2), -2 if is_broken else 2.0001)
     ends = f"float{[1, *shape]}"
@@ -166,8 +166,8 @@ def test_each_kind_of_answer_has_evidence_that_can_fail(
         tmp_path, f"({ends} x) => ({ends} y) {{ a = MatMul(x, first)  b = Tanh(a)  y = MatMul(b, last) }}", first=EYE, last=2 * EYE
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
-    classes = None if answer == "embedding" else ("a", "b", "c")
-    evidence = add(file, unlabelled=sample, variants=BOTH, answer=answer, classes=classes).manifest.evidence["int8"]
+    classes = None if prediction == "embedding" else ("a", "b", "c")
+    evidence = add(file, unlabelled=sample, variants=BOTH, prediction_type=prediction, classes=classes).manifest.evidence["int8"]
     assert evidence.num_examples >= 20
     assert (evidence.agreement < 0.8) == is_broken
 
@@ -200,10 +200,10 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
 
 
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
-    engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
-    assert engine.manifest.evidence["int8"].flaw, "a constant would give all answers of this sample"
+    engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], prediction_type="tensors")
+    assert engine.manifest.evidence["int8"].flaw, "a constant would give all predictions of this sample"
     assert not list_choices(tmp_path, DEGRADE)
-    for outputs in answers(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
+    for outputs in predictions(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
         assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
 
 
@@ -215,7 +215,7 @@ def test_small_values_count_in_an_output_of_unknown_meaning(
     text = "(float[1,8] x) => (float[1,8] y) { a = MatMul(x, same)  b = Abs(a)  y = MatMul(b, gain) }"
     file = write(tmp_path, text, same=np.eye(8, dtype=np.float32), gain=np.diag(np.float32([600] * 7 + [0.01])))
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, 8), np.float32))
-    evidence = add(file, unlabelled=sample, variants=BOTH, answer="tensors").manifest.evidence["int8"]
+    evidence = add(file, unlabelled=sample, variants=BOTH, prediction_type="tensors").manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
 
 
@@ -223,7 +223,7 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
     body = "a = MatMul(x, first)  b = Tanh(a)  early = MatMul(b, wrong)  c = MatMul(b, second)  d = Tanh(c)  y = MatMul(d, last)"
     file = write(tmp_path, f"(float[1,3] x) => (float[1,3] early, float[1,3] y) {{ {body} }}", first=EYE, wrong=-EYE, second=EYE, last=EYE)
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((150, 3), np.float32))
-    add(file, unlabelled=sample, has_exits=True, answer="class")
+    add(file, unlabelled=sample, has_exits=True, prediction_type="class")
     built = report(find_model(tmp_path))
     assert built.variants["fp32"].confidence.accuracy is None, "the sample has no labels"
     evidence = built.lossy_choices

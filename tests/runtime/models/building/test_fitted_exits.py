@@ -1,4 +1,4 @@
-"""Tests of exits that are fitted to a network's own answers."""
+"""Tests of exits that are fitted to a network's own predictions."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
 
 def add_lamps(folder: Path, tail: str, size: int, images: list[np.ndarray], **weights: object) -> Engine:
     file = write(folder, f"(float[N,3,16,16] x) => (float[N,{size}] y) {{ {TRUNK} {tail} }}", **TRUNK_WEIGHTS, **weights)
-    return add_with_images(file, images, classes=("red", "blue"), answer="class")
+    return add_with_images(file, images, classes=("red", "blue"), prediction_type="class")
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")

@@ -116,7 +116,7 @@ def test_mixed_batch_is_refused() -> None:
 
 @pytest.mark.parametrize("axes", [[], [0, 1], [-2, -1]])
 def test_rows_that_meet_only_for_rare_inputs_are_not_batched(axes: list[int]) -> None:
-    """The largest value of the whole batch changes the answer only if it is above 100, which random rows never are."""
+    """The largest value of the whole batch changes the prediction only if it is above 100, which random rows never are."""
     nodes = [
         helper.make_node("ReduceMax", ["x", "axes"], ["top"]),
         helper.make_node("Cast", ["limit"], ["floor"], to=TensorProto.FLOAT),

@@ -91,7 +91,7 @@ def test_no_cut_is_larger_than_a_message() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("widths", [(3, 3, 3), (3, 5, 4)])
-def test_outputs_of_one_depth_or_of_several_shapes_are_one_answer(widths: tuple[int, ...]) -> None:
+def test_outputs_of_one_depth_or_of_several_shapes_are_one_prediction(widths: tuple[int, ...]) -> None:
     """Three outputs, two of them from the same depth, are one exit, and every cut carries what they need."""
     writer = GraphWriter()
     backbone = writer.block("x")
@@ -101,8 +101,8 @@ def test_outputs_of_one_depth_or_of_several_shapes_are_one_answer(widths: tuple[
     graph = stage_at(model, find_cuts(model.graph))
     assert [len(exit) for exit in graph.exit_outputs] == [3]
     for cut in range(1, graph.num_stages + 1):
-        answer = run(graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), [image]))
-        for found, expected in zip(answer, run(model, [image]), strict=True):
+        prediction = run(graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), [image]))
+        for found, expected in zip(prediction, run(model, [image]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 

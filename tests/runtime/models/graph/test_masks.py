@@ -74,7 +74,7 @@ def _inputs(name: str) -> tuple[np.ndarray, np.ndarray]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", NETWORKS)
 def test_masks_do_not_prevent_cuts(name: str) -> None:
-    """Each layer is a place for a cut, whose tensors are finite with and without padding, and give the answer of the whole network."""
+    """Each layer is a place for a cut, whose tensors are finite with and without padding, and give the prediction of the whole network."""
     whole, padded = _inputs(name)
     torch.manual_seed(0)
     graph = stage(export_graph(NETWORKS[name](), torch.from_numpy(whole)), examples=[whole])

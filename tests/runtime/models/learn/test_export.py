@@ -47,7 +47,7 @@ class TwoInputs(nn.Module):
 
 @pytest.mark.slow
 def test_several_inputs_and_a_dictionary_have_names() -> None:
-    """Keyword inputs and the entries of a dictionary are tensors with their names, and all of them are one answer at every cut."""
+    """Keyword inputs and the entries of a dictionary are tensors with their names, and all of them are one prediction at every cut."""
     torch.manual_seed(0)
     network = TwoInputs()
     inputs = [IMAGE, torch.tensor([[1.0, 0.0, 1.0]])]
@@ -56,10 +56,10 @@ def test_several_inputs_and_a_dictionary_have_names() -> None:
     arrays = [each.numpy() for each in inputs]
     graph = stage(model, examples=arrays)
     assert graph.exit_outputs == (("logits", "hidden.0", "hidden.1"),)
-    answer = network(IMAGE, mask=inputs[1])
+    prediction = network(IMAGE, mask=inputs[1])
     for cut in range(1, graph.num_stages + 1):
         found = run(graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), arrays))
-        for tensor, expected in zip(found, (answer["logits"], *answer["hidden"]), strict=True):
+        for tensor, expected in zip(found, (prediction["logits"], *prediction["hidden"]), strict=True):
             np.testing.assert_allclose(tensor, expected.detach().numpy(), rtol=1e-5, atol=1e-6)
 
 

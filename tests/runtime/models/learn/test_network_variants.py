@@ -44,10 +44,10 @@ def test_kept_weights_meet_the_network_that_they_were_trained_in(tmp_path: Path)
         scale_pixels=True,
     )
     image = torch.from_numpy(train.images[0])
-    answers = []
+    predictions = []
     for _ in range(2):
         torch.rand(7)
         network = make_forms(spec, 3, train, tmp_path / "kept.safetensors", lambda *progress: None)[DENSE]
         with torch.no_grad():
-            answers.append(np.asarray(network(image)[0]))
-    np.testing.assert_array_equal(answers[0], answers[1])
+            predictions.append(np.asarray(network(image)[0]))
+    np.testing.assert_array_equal(predictions[0], predictions[1])

@@ -85,7 +85,7 @@ def session(model: onnx.ModelProto, optimised: Path | None = None) -> ort.Infere
     return ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
 
 
-def answers(graph: StagedGraph) -> np.ndarray:
+def predictions(graph: StagedGraph) -> np.ndarray:
     """Logits of all images, [N, 24]."""
     run = session(graph.extract(0, 6, 0)).run
     return np.concatenate([run(None, {"image": image})[0] for image in IMAGES])
@@ -100,7 +100,7 @@ def test_first_variant_is_the_graph_itself(forms: dict[str, StagedGraph]) -> Non
 @pytest.mark.parametrize(("variant", "limit"), [("fp16", 0.01), ("int8", 0.1)])
 def test_answers_stay_near_those_of_fp32(forms: dict[str, StagedGraph], variant: str, limit: float) -> None:
     """Logits are float32 and differ little from fp32's."""
-    expected, got = answers(forms["fp32"]), answers(forms[variant])
+    expected, got = predictions(forms["fp32"]), predictions(forms[variant])
     assert got.dtype == np.float32
     assert np.abs(got - expected).mean() < limit * expected.std()
 

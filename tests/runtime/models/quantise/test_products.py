@@ -84,7 +84,7 @@ def test_answers_stay_near_those_of_fp32(fp32: StagedGraph, quantised: StagedGra
     assert _error(quantised.model, fp32.model) < 0.2
 
 
-def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> None:
+def test_parts_give_exactly_the_prediction_of_the_whole(quantised: StagedGraph) -> None:
     """The tensors at cuts are rounded in the whole network too."""
     whole = quantised.extract(0, quantised.num_stages, 0)
     for inputs in examples(3, 3):

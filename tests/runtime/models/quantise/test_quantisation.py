@@ -72,7 +72,7 @@ def test_integer_kernels_do_not_saturate(shape: tuple[int, ...]) -> None:
 
 
 def test_channel_without_weights_keeps_its_bias() -> None:
-    """Trained networks have channels with weights near zero, whose answer is their bias."""
+    """Trained networks have channels with weights near zero, whose prediction is their bias."""
     filters = RNG.normal(size=(4, 1, 3, 3))
     filters[2] = 1e-20
     model = chain(filters, bias=np.array([0.1, 0.2, 1.5, 0.0]))

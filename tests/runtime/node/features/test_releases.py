@@ -118,8 +118,8 @@ def test_a_request_gets_the_version_that_it_names_and_hears_whose_turn_it_is() -
     (found,) = device.handle(received(ManifestQuery(request_id=1, model="tiny"), at_s=1.0))
     assert msgspec.json.decode(bytes(found.payload.frames[0]), type=Manifest).version == NEW.version
     assert "tiny" in sent(device.handle(received(ManifestQuery(request_id=2, model="other"), at_s=1.0)), "down")[0].message
-    answers = [answer(device, number, version) for number, version in enumerate((OLD.version, NEW.version, ""), start=2)]
-    assert [(engine, outcome.next_version) for engine, outcome in answers] == [("tiny", NEW.version), (NEW_KEY, ""), (NEW_KEY, "")]
+    responses = [answer(device, number, version) for number, version in enumerate((OLD.version, NEW.version, ""), start=2)]
+    assert [(engine, outcome.next_version) for engine, outcome in responses] == [("tiny", NEW.version), (NEW_KEY, ""), (NEW_KEY, "")]
     (report,) = sent(second(device, 2.0), "controller")
     assert [(origin.digest[0], origin.turn) for origin in report.origins] == [("a", None), ("a", None), ("b", 3), ("b", 3)]
     assert report.release == ReleaseView(present=1, held=(1, 2))

@@ -140,7 +140,7 @@ def test_the_edge_remembers_what_the_cloud_computed() -> None:
 
 
 def test_a_hit_on_the_edge_is_not_stored_on_the_device() -> None:
-    """A cached answer from the edge is marked in the outcome, and the device does not store it."""
+    """A cached response from the edge is marked in the outcome, and the device does not store it."""
     device = caching_device()
     for request_id in (1, 2):
         assert len(sent(settle(device, ask(request_id, request_id, image(), decision((0, 3)))), "up")) == 1
@@ -218,7 +218,7 @@ def test_tenants_travel_up() -> None:
 
 
 def test_an_early_exits_answer_is_remembered_as_that_exits() -> None:
-    """A cached answer of an early exit has that exit and its logits."""
+    """A cached response of an early exit has that exit and its logits."""
     device = caching_device(manifest=two_variants())
     early = msgspec.structs.replace(decision((3, 3)), early_exit=True)
     first = outcome_of(device.handle(worked(runs(settle(device, ask(1, 1.0, image(), early)))[0], 1.0, OTHER_LOGITS, exit=0)))
@@ -279,7 +279,7 @@ def test_the_tensors_of_a_cut_are_served_by_equal_ones_only() -> None:
     ids=["internal", "bad-input", "not-finite", "too-few-classes", "another-exit", "deadline"],
 )
 def test_only_answers_are_stored(ending: object) -> None:
-    """Failed requests and invalid answers are not stored."""
+    """Failed requests and invalid responses are not stored."""
     edge = caching_node()
     (run,) = runs(settle(edge, work_of(1, 1.0, EDGE_ALL, 0, image())))
     edge.handle(ending(run))  # type: ignore[operator]
@@ -331,7 +331,7 @@ def test_a_late_inspection_is_ignored() -> None:
 
 
 def test_answers_age() -> None:
-    """A cached answer expires after its lifetime."""
+    """A cached response expires after its lifetime."""
     device = caching_device(CacheConfig(ttl_s=5.0))
     compute_on_device(device, 1, 1.0, image())
     assert outcome_of(settle(device, ask(2, 5.0, image(), decision((3, 3))))).reused == "cache-exact"
@@ -380,7 +380,7 @@ FILTER = FilterConfig(threshold=4.0, max_age_s=10.0)
 
 
 def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
-    """An unchanged frame gets the last answer of its stream, without a decision, compute or transfer."""
+    """An unchanged frame gets the last response of its stream, without a decision, compute or transfer."""
     device = caching_device(None, filter=FILTER)
     first = compute_on_device(device, 1, 1.0, image(100), stream="door")
     out = settle(device, ask(2, 2.0, image(101), stream="door"))
@@ -430,7 +430,7 @@ def test_an_episode_begins_with_no_frame_known() -> None:
 
 
 def test_similar_hits_do_not_answer_unchanged_frames() -> None:
-    """Cached answers for similar images are not reused for unchanged frames, so that errors do not accumulate."""
+    """Cached responses for similar images are not reused for unchanged frames, so that errors do not accumulate."""
     device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
     compute_on_device(device, 1, 1.0, image(3))
     assert outcome_of(settle(device, ask(2, 2.0, image(200), decision((3, 3)), stream="door"))).reused == "cache-similar"
@@ -445,7 +445,7 @@ def test_similar_hits_do_not_answer_unchanged_frames() -> None:
 @pytest.mark.slow
 @settings(max_examples=60)
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(["", "a"]), st.sampled_from(["ok", "fail", "episode"])), max_size=25))
-def test_a_hit_is_always_the_answer_that_was_computed_for_that_input(steps: list[tuple[int, str, str]]) -> None:
+def test_a_hit_is_always_the_response_that_was_computed_for_that_input(steps: list[tuple[int, str, str]]) -> None:
     """After any requests, hits are exactly the inputs computed since the episode began."""
     device, known, at_s = caching_device(), set[tuple[int, str]](), 1.0
     for request_id, (level, tenant, ending) in enumerate(steps):
@@ -454,18 +454,18 @@ def test_a_hit_is_always_the_answer_that_was_computed_for_that_input(steps: list
             device.handle(received(StartEpisode(seed=1, starts_in_s=0.5), at_s=at_s))
             known.clear()
             continue
-        answer = np.array([[level, 1.5, 0.5]], dtype=np.float32)
+        response = np.array([[level, 1.5, 0.5]], dtype=np.float32)
         out = settle(device, ask(request_id, at_s, image(level), decision((3, 3)), tenant=tenant))
         assert (runs(out) == []) is ((level, tenant) in known)
-        outcome = finish(device, out, at_s, answer, fails=ending == "fail")
+        outcome = finish(device, out, at_s, response, fails=ending == "fail")
         if outcome.status == "ok":
             known.add((level, tenant))
-            assert outcome.prediction == int(answer.argmax())
+            assert outcome.prediction == int(response.argmax())
         assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
 
 
-def finish(device: DeviceMachine, out: list[Instruction], at_s: float, answer: np.ndarray, *, fails: bool) -> Outcome:
+def finish(device: DeviceMachine, out: list[Instruction], at_s: float, response: np.ndarray, *, fails: bool) -> Outcome:
     if not runs(out):
         return outcome_of(out)
-    done = worked(runs(out)[0], at_s + LOOK_S, answer)
+    done = worked(runs(out)[0], at_s + LOOK_S, response)
     return outcome_of(device.handle(msgspec.structs.replace(done, error="broken") if fails else done))

@@ -20,10 +20,10 @@ def named(stream: str, tenant: str = "", model: str = "tiny", client: int = 0) -
     return StreamName(client, tenant, model, stream)
 
 
-def test_a_stream_knows_its_own_answers_only() -> None:
+def test_a_stream_knows_its_own_responses_only() -> None:
     """Streams are separate by name, tenant, model and client."""
     streams = Streams(CONFIG)
-    streams.record_answer(named("door"), streams.check(named("door"), FRAME, 0.0), ANSWER)
+    streams.record_response(named("door"), streams.check(named("door"), FRAME, 0.0), ANSWER)
     assert streams.check(named("door"), FRAME, 1.0).reason == "unchanged"
     assert streams.answer(named("door")) == ANSWER
     assert streams.check(named("garden"), FRAME, 1.0).reason == "first"
@@ -45,7 +45,7 @@ def test_a_stream_whose_time_goes_back_begins_again() -> None:
         result = streams.check(named("door"), FRAME, at_s)
         reasons.append(result.reason)
         if not result.skip:
-            streams.record_answer(named("door"), result, ANSWER)
+            streams.record_response(named("door"), result, ANSWER)
     assert reasons == ["first", "first", "unchanged", "stale"]
 
 
@@ -53,12 +53,12 @@ def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytes
     monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes)
     streams = Streams(CONFIG)
     for name in "xy":
-        streams.record_answer(
+        streams.record_response(
             named(name, client=1), streams.check(named(name, client=1), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME]))
         )
     streams.forget(1)
     for name in "aabbc":
-        streams.record_answer(named(name), streams.check(named(name), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME])))
+        streams.record_response(named(name), streams.check(named(name), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME])))
     assert [streams.answer(named(name)) is not None for name in "abc"] == [False, True, True]
 
 
@@ -67,7 +67,7 @@ def test_the_stream_that_was_silent_for_longest_is_forgotten_first(monkeypatch: 
     monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_STREAMS", 2)
     streams = Streams(CONFIG)
     for name in ("a", "b"):
-        streams.record_answer(named(name), streams.check(named(name), FRAME, 0.0), ANSWER)
+        streams.record_response(named(name), streams.check(named(name), FRAME, 0.0), ANSWER)
     streams.check(named("a"), FRAME, 1.0)
     streams.check(named("c"), FRAME, 1.0)
     assert streams.answer(named("a")) == ANSWER

@@ -145,7 +145,7 @@ def test_a_job_survives_a_client_whose_clock_is_mad(architecture: str, value: fl
     assert msgspec.json.decode(msgspec.json.encode(report.records), type=tuple[RoundRecord, ...]) == report.records
     if architecture != "federated":
         assert [record.refused for record in report.records] == 2 * [{"invalid": 1}]
-        assert report.records[-1].at_s < 1.0  # its answer is there, and nobody waits for the deadline
+        assert report.records[-1].at_s < 1.0  # its reply is there, and nobody waits for the deadline
 
 
 @pytest.mark.parametrize("architecture", ["gossip", "local"])

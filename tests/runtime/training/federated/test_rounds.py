@@ -361,7 +361,7 @@ def test_who_is_drawn_under_privacy_is_not_told_by_the_seed() -> None:
 
 
 def test_a_node_takes_one_job_at_a_time() -> None:
-    """A repeated start of the same job gets the same answer. Another job is refused until the first is stopped."""
+    """A repeated start of the same job gets the same reply. Another job is refused until the first is stopped."""
     cluster = flat_cluster(job())
     cluster.start()
     cluster.run(until_s=0.05)

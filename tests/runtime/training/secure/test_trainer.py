@@ -40,7 +40,7 @@ JOB = FitJob(
     secure_aggregation=True,
 )
 NAMES = ("a", "b", "c", "d")
-Answer = TypeVar("Answer", MaskKeys, KeyShares, Revealed)
+Reply = TypeVar("Reply", MaskKeys, KeyShares, Revealed)
 
 
 def trainer(job: FitJob, name: str, client: int) -> Trainer:
@@ -61,7 +61,7 @@ def place(number: int) -> Masking:
     return Masking(round=1, number=number, num_clients=4, threshold=3, weight=0.5 if number == 2 else 1.0)
 
 
-def answer(client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Answer]) -> Answer:
+def answer(client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Reply]) -> Reply:
     """The client's next message."""
     made = client.answer_masking(AnswerMasking(message=message)).message
     assert isinstance(made, kind)

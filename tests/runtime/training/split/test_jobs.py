@@ -112,7 +112,7 @@ def test_a_job_goes_on_where_it_was_left(tmp_path: Path) -> None:
 def test_jobs_that_cannot_be_split_are_refused() -> None:
     """An invalid cut, and settings that apply only to whole updates."""
     with wires(make_job("split", cut=3)) as nodes:
-        assert sum(isinstance(answer, Failure) and "cut must be in 1..2" in answer.message for answer in nodes.answers) == 2
+        assert sum(isinstance(reply, Failure) and "cut must be in 1..2" in reply.message for reply in nodes.replies) == 2
     base = msgspec.to_builtins(make_job("split"))
     changes = [{"cut": 0}, {"compressor": "qsgd8"}, {"tau": {"rule": "adaptive"}}, {"local": msgspec.to_builtins(LocalSpec(proximal=0.1))}]
     for change in changes:

@@ -34,9 +34,9 @@ class Play:
         """Shares that the others sealed for this client."""
         return {sender: boxes[recipient] for sender, boxes in self.sealed.items() if sender != recipient}
 
-    def sum(self, without_answer: Collection[int] = ()) -> np.ndarray:
+    def sum(self, without_reply: Collection[int] = ()) -> np.ndarray:
         """Unmask with the clients that still answer."""
-        revealed = {n: self.clients[n].unmask(set(self.masked)) for n in self.masked if n not in without_answer}
+        revealed = {n: self.clients[n].unmask(set(self.masked)) for n in self.masked if n not in without_reply}
         return remove_masks(CONFIG, self.keys, set(self.sealed), self.masked, revealed)
 
 
@@ -50,7 +50,7 @@ def quantised_sum(survivors: Collection[int]) -> np.ndarray:
 @settings(max_examples=15)
 @given(st.permutations(sorted(ALL)), st.integers(0, 2), st.integers(0, 2), st.integers(0, 2), st.integers(0, 99))
 def test_the_sum_is_exact_whoever_drops_out_down_to_the_threshold(order: list[int], early: int, middle: int, late: int, seed: int) -> None:
-    """Clients leave before sharing, sending or unmasking. The survivors' sum is exact as long as three answer."""
+    """Clients leave before sharing, sending or unmasking. The survivors' sum is exact as long as three reply."""
     middle = min(middle, 2 - early)
     late = min(max(0, late), 5 - early - middle - 3)
     gone, lost, silent = order[:early], order[early : early + middle], order[early + middle : early + middle + late]
@@ -65,7 +65,7 @@ def test_below_the_threshold_the_round_fails() -> None:
     with pytest.raises(RoundFailed, match="sent a masked vector"):
         Play(without_vector=(1, 2, 3)).sum()
     with pytest.raises(RoundFailed, match="5 masked vectors and 2 answers"):
-        Play().sum(without_answer=(1, 2, 3))
+        Play().sum(without_reply=(1, 2, 3))
 
 
 def test_a_masked_vector_looks_uniform_and_differs_each_round() -> None:
@@ -87,8 +87,8 @@ def test_a_masked_vector_looks_uniform_and_differs_each_round() -> None:
 def test_no_client_reveals_both_kinds_of_share_of_anybody() -> None:
     """It reveals only seeds of survivors and keys of dropped clients, and only once."""
     play = Play(without_vector=(4,))
-    answer = play.clients[1].unmask({1, 2, 3, 5})
-    assert (set(answer.own_seeds), set(answer.mask_keys)) == ({1, 2, 3, 5}, {4})
+    reply = play.clients[1].unmask({1, 2, 3, 5})
+    assert (set(reply.own_seeds), set(reply.mask_keys)) == ({1, 2, 3, 5}, {4})
     with pytest.raises(InvalidInput, match="expected no further step, got unmask"):
         play.clients[1].unmask({1, 2, 3, 4})
 
@@ -119,8 +119,8 @@ def test_survivors_that_never_shared_are_refused() -> None:
 def test_a_server_with_wrong_shares_gets_no_sum() -> None:
     """Shares of another client's key do not give the announced public key."""
     play = Play(without_vector=(4, 5))
-    answers = {n: play.clients[n].unmask({1, 2, 3}) for n in (1, 2, 3)}
-    swapped = {n: msgspec.structs.replace(a, mask_keys={4: a.mask_keys[5], 5: a.mask_keys[4]}) for n, a in answers.items()}
+    replies = {n: play.clients[n].unmask({1, 2, 3}) for n in (1, 2, 3)}
+    swapped = {n: msgspec.structs.replace(a, mask_keys={4: a.mask_keys[5], 5: a.mask_keys[4]}) for n, a in replies.items()}
     with pytest.raises(MalformedMessage, match="do not match its public key"):
         remove_masks(CONFIG, play.keys, ALL, play.masked, swapped)
 
@@ -128,10 +128,10 @@ def test_a_server_with_wrong_shares_gets_no_sum() -> None:
 def test_masked_vectors_of_another_form_are_refused() -> None:
     """Both sides check length and dtype."""
     play = Play()
-    answers = {n: play.clients[n].unmask(ALL) for n in ALL}
+    replies = {n: play.clients[n].unmask(ALL) for n in ALL}
     for bad in (np.zeros(5, np.uint32), np.zeros(6, np.int64)):
         with pytest.raises(MalformedMessage, match="masked vector of client 2"):
-            remove_masks(CONFIG, play.keys, ALL, play.masked | {2: bad}, answers)
+            remove_masks(CONFIG, play.keys, ALL, play.masked | {2: bad}, replies)
     with pytest.raises(InvalidTensor, match="expected"):
         SecureClient(CONFIG, 1, np.random.default_rng(0).bytes).mask(np.zeros(5), {})
 

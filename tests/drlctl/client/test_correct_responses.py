@@ -1,4 +1,4 @@
-"""A user's models from `drlctl models add` to the answers of three live nodes."""
+"""A user's models from `drlctl models add` to the responses of three live nodes."""
 
 from __future__ import annotations
 
@@ -76,11 +76,11 @@ def test_boxes_have_names_and_the_coordinates_of_the_image(tmp_path: Path, run_h
     tensor[0, 0, 8:24, 4:12] = 1
     with served(run_here, tmp_path) as (client, decisions, address):
         for decision in decisions:
-            answer = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30)
-            assert [(one.name, one.corners) for one in answer.objects] == [("tomato", pytest.approx((10, 100, 130, 260), abs=1))]
-            assert answer.notes == ()
+            response = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30)
+            assert [(one.name, one.corners) for one in response.objects] == [("tomato", pytest.approx((10, 100, 130, 260), abs=1))]
+            assert response.notes == ()
             whole = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30, tensors=True)
-            assert (answer.tensors, list(whole.tensors), whole.objects) == ({}, ["y"], answer.objects)
+            assert (response.tensors, list(whole.tensors), whole.objects) == ({}, ["y"], response.objects)
             assert [one.corners for one in client.infer(tensor, decision=decision, deadline_s=30).objects] == [(4, 8, 12, 24)]
         for data, bgr in ((frame, False), (np.asarray(frame), False), (np.asarray(frame)[..., ::-1], True)):
             (found,) = client.infer(data, bgr=bgr, decision=decisions[0], deadline_s=30).objects
@@ -97,13 +97,13 @@ def test_the_background_is_no_object_and_probabilities_stay(tmp_path: Path, run_
     write(tmp_path, f"{signature} {{ {body} }}", w=np.zeros((3, 1), np.float32), **weights)
     Image.new("RGB", (200, 100)).save(tmp_path / "wide.png")
     with served(run_here, tmp_path, "--unlabelled", paint(tmp_path, red="red")) as (client, decisions, _):
-        answer = client.infer(tmp_path / "wide.png", decision=decisions[0], deadline_s=30, tensors=True)
-    assert [(one.number, one.corners) for one in answer.objects] == [(1, (50, 50, 100, 100))]
-    np.testing.assert_allclose(answer.tensors["scores"], [[[0.9, 0.1], [0.2, 0.8]]], rtol=1e-5)
+        response = client.infer(tmp_path / "wide.png", decision=decisions[0], deadline_s=30, tensors=True)
+    assert [(one.number, one.corners) for one in response.objects] == [(1, (50, 50, 100, 100))]
+    np.testing.assert_allclose(response.tensors["scores"], [[[0.9, 0.1], [0.2, 0.8]]], rtol=1e-5)
 
 
 def test_inputs_and_outputs_of_any_length_pass_all_nodes(tmp_path: Path, run_here: RunHere) -> None:
-    """Doubles, booleans, an empty answer and infinity arrive as they are.  A wrong input fails alone."""
+    """Doubles, booleans, an empty response and infinity arrive as they are.  A wrong input fails alone."""
     body = "a = MatMul(x, w)  b = Neg(a)  c = MatMul(b, w)  d = Neg(c)  e = MatMul(d, w)  kept = Compress<axis=0>(e, keep)  y = Log(kept)"
     write(tmp_path, f"(double[T,3] x, bool[T] keep) => (double[N,3] y) {{ {body} }}", w=np.eye(3))
     example = arrays(tmp_path, x=np.ones((1, 4, 3)), keep=np.ones((1, 4), bool))
@@ -111,8 +111,8 @@ def test_inputs_and_outputs_of_any_length_pass_all_nodes(tmp_path: Path, run_her
         assert len(decisions) > 3
         for decision in decisions:
             for keep in ([True, False], [False] * 7):
-                answer = client.infer({"x": np.eye(len(keep), 3), "keep": np.array(keep)}, decision=decision, deadline_s=30)
-                assert answer.tensors["y"].tolist() == [[0, -np.inf, -np.inf]] * sum(keep)
+                response = client.infer({"x": np.eye(len(keep), 3), "keep": np.array(keep)}, decision=decision, deadline_s=30)
+                assert response.tensors["y"].tolist() == [[0, -np.inf, -np.inf]] * sum(keep)
         np.savez(tmp_path / "none.npz", x=np.ones((1, 2, 3)), keep=np.zeros((1, 2), bool))
         assert "y: float64[0, 3]" in run_here("infer", "none.npz", "--address", address, "--deadline", "30", cwd=tmp_path).stdout
 
@@ -122,8 +122,8 @@ def test_a_model_that_cannot_be_cut_is_offloaded_whole(tmp_path: Path, run_here:
     body = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["süß"], values_strings=["doux"], default_string="?">(words)'
     write(tmp_path, f"(string[N] words) => (string[N] y) {{ {body} }}")
     with served(run_here, tmp_path, "--example", arrays(tmp_path, words=["sauer"])) as (client, decisions, _):
-        answers = [client.infer(np.array(["süß", "x"]), decision=decision, deadline_s=30).tensors["y"].tolist() for decision in decisions]
-    assert answers == [["doux", "?"]] * 3
+        responses = [client.infer(np.array(["süß", "x"]), decision=decision, deadline_s=30).tensors["y"].tolist() for decision in decisions]
+    assert responses == [["doux", "?"]] * 3
 
 
 def test_add_and_show_print_what_is_assumed(tmp_path: Path, run_here: RunHere) -> None:

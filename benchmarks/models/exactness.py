@@ -1,11 +1,11 @@
-"""Real models, added with a poor sample and asked about other inputs: is every answer that of the untouched model?
+"""Real models, added with a poor sample and asked about other inputs: is every prediction that of the untouched model?
 
     pip install -e '.[timm]' 'tritonclient[http]' opencv-python-headless
     pip install --no-deps nudenet ddddocr rapidocr-onnxruntime silero-vad magika
-    python -m benchmarks.models.exact_answers WORK INPUTS [NAME ...]
+    python -m benchmarks.models.exactness WORK INPUTS [NAME ...]
 
 A joined device answers over HTTP under the default policy, first calmly and then under overload.  A second site may degrade,
-but its requests demand exact responses.  The exit code is 1 after a difference, a lossy choice, an error, or a load without an answer.
+but its requests demand exact responses.  The exit code is 1 after a difference, a lossy choice, an error, or a load without a prediction.
 WORK keeps the logs and the added models; delete WORK/NAME to add one again.  docs/reference/networks.md describes the folder INPUTS.
 """
 
@@ -100,12 +100,12 @@ class Question(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """An answer with the status `ok`."""
+    """A prediction with the status `ok`."""
 
     question: str
     difference: float
     how: dict[str, Any]
-    """The `parameters` of the answer."""
+    """The `parameters` of the prediction."""
 
 
 # ----------------------------------------------------------------
@@ -225,9 +225,9 @@ def ask(url: str, question: Question, deadline_s: float = PATIENCE_S, **options:
         if error.code in REFUSALS:
             return None
         raise ConnectionError(f"status {error.code} for {question.name}: {error.read().decode()}") from error
-    answer = result.get_response()
-    outputs = {output["name"]: result.as_numpy(output["name"]) for output in answer["outputs"]}
-    return Reply(question.name, measure_difference(outputs, question.expected), answer["parameters"])
+    prediction = result.get_response()
+    outputs = {output["name"]: result.as_numpy(output["name"]) for output in prediction["outputs"]}
+    return Reply(question.name, measure_difference(outputs, question.expected), prediction["parameters"])
 
 
 def ask_edge(url: str, question: Question, exit_ends: list[int]) -> Reply:
@@ -240,7 +240,7 @@ def ask_edge(url: str, question: Question, exit_ends: list[int]) -> Reply:
             replies.append(reply)
         return bool(replies)
 
-    wait_for(is_answered, "an answer of the edge")
+    wait_for(is_answered, "a prediction of the edge")
     return replies[0]
 
 
@@ -270,7 +270,7 @@ def measure_difference(outputs: Tensors, expected: Tensors) -> float:
 
 
 def find_lossy_choices(how: dict[str, Any], last_exit: int) -> set[str]:
-    """The variant, exit, codec or reuse in the `parameters` of an answer, if it may change the answer."""
+    """The variant, exit, codec or reuse in the `parameters` of a prediction, if it may change the prediction."""
     choices = {how["reused"]}
     if how["decision"]:
         variant, exit_taken, _cuts, *codec = how["decision"].split()

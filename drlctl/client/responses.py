@@ -1,4 +1,4 @@
-"""The answer to a request, read from the model's outputs, and the errors of requests without one."""
+"""The response to a request, read from the model's outputs, and the errors of requests without one."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
-from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.inference.predictions import read_class_probabilities
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 
 NUM_CLASSES = 5
-"""Number of classes in an answer."""
+"""Number of classes in a response."""
 
 
 class ClassScore(msgspec.Struct, frozen=True):
@@ -44,10 +44,10 @@ class FoundObject(msgspec.Struct, frozen=True):
     """x1, y1, x2, y2 in pixels of the image that was sent, from its top left corner when it is upright."""
 
 
-class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The response to one request.  It compares by identity, so compare its fields instead."""
 
-    answer: str | None
+    prediction: str | None
     """Name of the predicted class.  None unless the model is a classifier."""
     confidence: float | None
     """Probability of the most likely class."""
@@ -81,17 +81,17 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 class RequestFailed(DrlctlError):
-    """The request failed.  `answer.outcome` has the status, the decision and the timings.
+    """The request failed.  `response.outcome` has the status, the decision and the timings.
 
     It is also an InvalidInput if the device rejected the input, and a PeerLost if a node was lost.
     """
 
-    def __init__(self, answer: Answer) -> None:
-        super().__init__(answer)
-        self.answer = answer
+    def __init__(self, response: InferenceResponse) -> None:
+        super().__init__(response)
+        self.response = response
 
     def __str__(self) -> str:
-        return f"{self.answer.outcome.status}: {self.answer.outcome.message}"
+        return f"{self.response.outcome.status}: {self.response.outcome.message}"
 
 
 class DeadlineMissed(RequestFailed, TimeoutError):
@@ -103,7 +103,7 @@ class Overloaded(RequestFailed):
 
 
 class InputRefused(RequestFailed, InvalidInput):
-    """A node could not use the input, such as a damaged image.  If it made the outputs NaN or infinite, `answer.tensors` has them."""
+    """A node could not use the input, such as a damaged image.  If it made the outputs NaN or infinite, `response.tensors` has them."""
 
 
 class NodeLost(RequestFailed, PeerLost):
@@ -119,7 +119,7 @@ _ERRORS: dict[Status, type[RequestFailed]] = {
 }
 
 
-def read_answer(
+def read_response(
     outcome: Outcome,
     outputs: Sequence[np.ndarray],
     manifest: Manifest,
@@ -128,15 +128,15 @@ def read_answer(
     *,
     has_objects: WantsObjects = False,
     omitted: OmittedOutputs = (),
-) -> Answer:
-    """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
+) -> InferenceResponse:
+    """The response in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
 
     `has_objects`: whether the message has a detector's objects in place of its outputs.
     """
     is_read = outcome.status in ANSWERED and bool(outputs)
     try:
-        answer = Answer(
-            answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
+        response = InferenceResponse(
+            prediction=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
             classes=_list_most_likely(outputs, manifest) if is_read else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if is_read and manifest.reading.boxes else (),
@@ -153,13 +153,13 @@ def read_answer(
     except (LookupError, ValueError) as exc:
         raise MalformedMessage(f"the device's response does not fit the outputs of {manifest.model}: {exc}") from exc
     if outcome.status not in ANSWERED:
-        raise _ERRORS[outcome.status](answer)
-    return answer
+        raise _ERRORS[outcome.status](response)
+    return response
 
 
 @lru_cache(maxsize=256)
 def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tuple[int, ...]) -> str:
-    """The tiers that computed the answer, as text.  The tiers after an early exit are left out."""
+    """The tiers that computed the response, as text.  The tiers after an early exit are left out."""
     if decision is None or exit is None:
         return ""
     end = exit_ends[exit]
@@ -168,11 +168,11 @@ def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tupl
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
-    """The classes or labels of an answer, the most likely first."""
+    """The classes or labels of a response, the most likely first."""
     shares = read_class_probabilities(manifest, outputs)
     if shares is None:
         return ()
-    if manifest.answer == LABELS:
+    if manifest.prediction_type == LABELS:
         count = int(np.count_nonzero(shares >= MIN_LABEL_PROBABILITY))
     else:
         count = NUM_CLASSES

@@ -1,7 +1,7 @@
-"""Checks that tensors are a valid answer of a model, and reads a classifier's most likely class from them.
+"""Checks that tensors are a valid prediction of a model, and reads a classifier's most likely class from them.
 
 Nodes check the outputs that they compute, receive or cache.  The model's manifest describes what is valid: the dtypes and shapes for each
-variant (such as int8) and each exit (a place where the network can answer).  `manifest.answer` is the kind of the answer, such as one class
+variant (such as int8) and each exit (a place where the network can answer).  `manifest.prediction_type` is the kind of the prediction, such as one class
 or a detector's boxes, and `manifest.reading.outputs` has the indices of the tensors that hold it.
 `manifest.own_outputs` is set only for a network that a user has added, and that runs as it is.
 """
@@ -21,7 +21,7 @@ from drlctl.runtime.messages.common import OmittedOutputs
 
 def list_optional_outputs(manifest: Manifest) -> list[int]:
     """The indices of the outputs that a request may omit, because no prediction is read from them."""
-    needed = () if manifest.answer == TENSORS else manifest.reading.outputs
+    needed = () if manifest.prediction_type == TENSORS else manifest.reading.outputs
     return [index for index in range(len(manifest.own_outputs)) if index not in needed]
 
 
@@ -32,7 +32,7 @@ def omit_outputs(outputs: Sequence[np.ndarray], omitted: OmittedOutputs) -> Sequ
     return [np.empty(0, each.dtype) if index in omitted else each for index, each in enumerate(outputs)]
 
 
-def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
+def is_prediction(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
     """Whether tensors can be the outputs of an exit.
 
     A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.  These can
@@ -42,7 +42,7 @@ def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.
         return False
     if not manifest.own_outputs:
         return all(np.isfinite(tensor).all() for tensor in outputs)
-    for index in manifest.reading.outputs if manifest.answer in (CLASS, LABELS, BOXES) else ():
+    for index in manifest.reading.outputs if manifest.prediction_type in (CLASS, LABELS, BOXES) else ():
         scores = outputs[index]
         if scores.size and not math.isfinite(scores.item(scores.argmax())):  # NaN counts as the largest
             return False
@@ -76,18 +76,18 @@ def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndar
 
 
 def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
-    """The probability of each class or label, float64 [C].  None for another kind of answer, and for a batch of several inputs."""
-    if manifest.answer not in (CLASS, LABELS) or not manifest.classes:
+    """The probability of each class or label, float64 [C].  None for another kind of prediction, and for a batch of several inputs."""
+    if manifest.prediction_type not in (CLASS, LABELS) or not manifest.classes:
         return None
     scores = outputs[manifest.reading.outputs[0]]
     if scores.size != (1 if manifest.reading.is_binary else len(manifest.classes)):
         return None
-    return manifest.reading.to_probabilities(scores.reshape(-1), manifest.answer)
+    return manifest.reading.to_probabilities(scores.reshape(-1), manifest.prediction_type)
 
 
 def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
-    """The most likely class of a classifier, and its probability.  None for other answers, also multi-label ones, and for a batch."""
-    if manifest.answer != CLASS:
+    """The most likely class of a classifier, and its probability.  None for other predictions, also multi-label ones, and for a batch."""
+    if manifest.prediction_type != CLASS:
         return None
     probabilities = read_class_probabilities(manifest, outputs)
     if probabilities is None:

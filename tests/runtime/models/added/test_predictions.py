@@ -1,4 +1,4 @@
-"""Tests of trained networks whose answers are no classes."""
+"""Tests of trained networks whose predictions are no classes."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.runtime.models.answering_networks import unlabelled_images
+from tests.runtime.models.output_networks import unlabelled_images
 
 pytestmark = pytest.mark.slow
 
-NETWORKS = "tests.runtime.models.answering_networks"
+NETWORKS = "tests.runtime.models.output_networks"
 
 
 @pytest.fixture
@@ -34,10 +34,10 @@ def options(tmp_path: Path) -> ModelOptions:
 @pytest.mark.parametrize(
     ("factory", "settings", "kind", "shape", "dtype"),
     [
-        ("Segmenter", Settings(answer="map"), "map", (64 * 64,), np.uint8),
+        ("Segmenter", Settings(prediction_type="map"), "map", (64 * 64,), np.uint8),
         ("Segmenter", Settings(), "tensors", (1, MAX_VALUES), np.float32),
         ("Detector", Settings(boxes="detr"), "boxes", (6,), np.float32),
-        ("Embedder", Settings(answer="embedding"), "embedding", (1, 16), np.float32),
+        ("Embedder", Settings(prediction_type="embedding"), "embedding", (1, 16), np.float32),
         ("Embedder", Settings(), "class", (), np.int64),
     ],
 )
@@ -49,7 +49,7 @@ def test_answers_of_every_kind_have_a_quality(
     spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
     directory = build_spec(spec, tmp_path)
     manifest, labels = load_manifest(directory), load_examples(directory, "test").labels
-    assert (manifest.answer, bool(manifest.classes)) == (kind, kind == "class")
+    assert (manifest.prediction_type, bool(manifest.classes)) == (kind, kind == "class")
     assert (labels.shape[2 if kind == "boxes" else 1 :], labels.dtype) == (shape, dtype)
     whole, quantised = (manifest.variants[name] for name in ("fp32", "int8"))
     assert whole.accuracy["test"] == (1.0,)
@@ -60,17 +60,19 @@ def test_answers_of_every_kind_have_a_quality(
 
 
 @pytest.mark.parametrize(
-    ("factory", "answer", "error", "message"),
+    ("factory", "prediction_type", "error", "message"),
     [
         ("Embedder", "box", InvalidConfig, "boxes"),
         ("Detector", "class", InvalidModel, "one tensor of logits"),
         ("Embedder", "map", InvalidInput, "a map must have"),
-        ("Segmenter", "boxes", InvalidInput, "name the layout of a detector's answer with --boxes"),
+        ("Segmenter", "boxes", InvalidInput, "name the layout of a detector's prediction with --boxes"),
     ],
 )
 def test_a_kind_that_does_not_fit_is_refused(
-    factory: str, answer: str, error: type[DrlctlError], message: str, options: ModelOptions, tmp_path: Path
+    factory: str, prediction: str, error: type[DrlctlError], message: str, options: ModelOptions, tmp_path: Path
 ) -> None:
     """The message has the expected shapes."""
     with pytest.raises(error, match=message):
-        build_spec(add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=Settings(answer=answer))), tmp_path)
+        build_spec(
+            add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=Settings(prediction_type=prediction))), tmp_path
+        )

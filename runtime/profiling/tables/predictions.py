@@ -1,4 +1,4 @@
-"""Synthetic right and wrong answers for single inputs, consistent with the accuracies and exit rates in a table.
+"""Synthetic right and wrong predictions for single inputs, consistent with the accuracies and exit rates in a table.
 
 A table has only shares, but a profile needs to know for each input which exits answer it correctly, and at which exit it leaves.
 So this module invents NUM_INPUTS inputs with those shares.  An input leaves at an early exit if that exit is confident enough.
@@ -17,11 +17,11 @@ NUM_INPUTS = 5000
 """Inputs in a profile from a table, so shares are rounded to 0.02 %."""
 
 
-def make_answers(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
+def make_predictions(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
     """(for each exit a character per input: 1 right, 0 wrong; a digit per input: the exit at which it leaves).
 
-    Inputs are ordered by the exit at which they leave.  At each exit, three groups have their own share of right answers: the inputs that
-    leave there, later, and earlier.  Within a group, the choice of right answers is arbitrary.
+    Inputs are ordered by the exit at which they leave.  At each exit, three groups have their own share of correct predictions: the inputs that
+    leave there, later, and earlier.  Within a group, the choice of correct predictions is arbitrary.
     """
     ends = np.rint(np.minimum(np.cumsum([each.leaves for each in exits[:-1]]), 1.0) * NUM_INPUTS).astype(int)
     bounds = [0, *ends.tolist(), NUM_INPUTS]

@@ -1,9 +1,9 @@
-"""The verdict of benchmarks/models/exact_answers.py can fail."""
+"""The verdict of benchmarks/models/exactness.py can fail."""
 
 import numpy as np
 import pytest
 
-from benchmarks.models.exact_answers import TOLERANCE, TRIALS, find_lossy_choices, measure_difference
+from benchmarks.models.exactness import TOLERANCE, TRIALS, find_lossy_choices, measure_difference
 from benchmarks.models.real_models import MODELS
 
 

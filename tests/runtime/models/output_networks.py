@@ -1,4 +1,4 @@
-"""Small networks whose answers are no classes, with random weights, and images for them."""
+"""Small networks whose predictions are no classes, with random weights, and images for them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Backbone(nn.Module):
 
 
 class Segmenter(Backbone):
-    """A network whose answer has the logits of five classes for each pixel."""
+    """A network whose prediction has the logits of five classes for each pixel."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Segmenter(Backbone):
 
 
 class Detector(Backbone):
-    """A network whose answer has the boxes and logits of 16 candidates."""
+    """A network whose prediction has the boxes and logits of 16 candidates."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ class Detector(Backbone):
 
 
 class Embedder(Backbone):
-    """A network whose answer is a vector for each image."""
+    """A network whose prediction is a vector for each image."""
 
     def __init__(self) -> None:
         super().__init__()
