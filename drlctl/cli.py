@@ -72,13 +72,18 @@ class Commands(TyperGroup):
                 formatter.write_dl([(name.ljust(width), command.get_short_help_str(formatter.width)) for name, command in named])
 
 
+RENAMED_OPTIONS = {"--trial": "--canary", "--no-trial": "--no-canary", "--answer": "--prediction-type"}
+"""Options of earlier versions, and their successors."""
+
+
 class Command(TyperCommand):
     """A command that accepts `--site=FOLDER` even if its --site is a flag and the folder is an argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line.  `ctx` is typer's context."""
-        if {"--trial", "--no-trial"} & set(args):
-            ctx.fail("--trial and --no-trial are now --canary and --no-canary")
+        for old, new in RENAMED_OPTIONS.items():
+            if any(word.partition("=")[0] == old for word in args):
+                ctx.fail(f"{old} is now {new}")
         if any("--site" in parameter.opts and getattr(parameter, "is_flag", False) for parameter in self.params):
             args = [part for word in args for part in (word.split("=", 1) if word.startswith("--site=") else [word])]
         return super().parse_args(ctx, args)

@@ -173,6 +173,10 @@ class NotStored(SystemFailure):
     """A file does not fit on this host's disk, or into the space allowed for such files."""
 
 
+RENAMED = {"answer": "prediction_type", "generalist": "pretrained"}
+"""Names of version 0.3.0 that do not resemble their successors, so that an error can suggest those."""
+
+
 def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
     """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There is fp16, int8`."""
     names = list(known)
@@ -187,7 +191,10 @@ def find_similar_name(name: str, known: Iterable[str], at_least: float = 0.6) ->
     """The known name that is most like `name`; empty if none reaches the similarity `at_least`, on a scale from 0 to 1."""
     from difflib import get_close_matches  # errors are rare
 
-    return next(iter(get_close_matches(name, list(known), n=1, cutoff=at_least)), "")
+    names = list(known)
+    if RENAMED.get(name) in names:
+        return RENAMED[name]
+    return next(iter(get_close_matches(name, names, n=1, cutoff=at_least)), "")
 
 
 def describe_error(error: Exception) -> str:

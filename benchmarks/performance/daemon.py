@@ -71,13 +71,13 @@ def busy_observation() -> Observation:
 def main() -> None:
     policy = ModelPolicy(random_bundle())
     action_set = policy.cost_model
-    policy_specs = {
+    named_policies = {
         "bundle": None,
         "named rule (queue-price)": NamedPolicy("queue-price", action_set, action_set),
         "class, in this process": NamedPolicy(OWN_CLASS, action_set, action_set),
         "class, in its own process": NamedPolicyProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
     }
-    running = {name: RunningPolicy(policy, named_policy=policy_spec) for name, policy_spec in policy_specs.items()}
+    running = {name: RunningPolicy(policy, named_policy=named_policy) for name, named_policy in named_policies.items()}
     rounds: dict[str, list[list[float]]] = {name: [] for name in running}
     observation = busy_observation()
     for _ in range(ROUNDS):

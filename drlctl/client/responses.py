@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 import numpy as np
@@ -74,10 +75,18 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     outcome: Outcome
     """Status, decision, latency, energy and bytes of the request.  The status is `late` if the response has missed the site's SLO."""
 
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            successor = "; it is now 'prediction'" if name == "answer" else ""
+            raise AttributeError(f"an InferenceResponse has no attribute {name!r}{successor}")
+
     def __repr__(self) -> str:
         found = ", ".join(f"{one.name} {one.probability:.0%}" for one in (self.classes or self.objects)[:NUM_CLASSES])
         shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
-        return f"<Answer {found or shapes}; {self.outcome.status} after {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
+        return (
+            f"<InferenceResponse {found or shapes}; {self.outcome.status} after {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
+        )
 
 
 class RequestFailed(DrlctlError):

@@ -15,7 +15,7 @@ from drlctl.runtime.models.added.sources import fingerprint_source, is_source, l
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.options import ModelOptions
-from drlctl.runtime.models.spec.settings import OPTION, Settings
+from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 Options = TypeVar("Options", bound=msgspec.Struct)
@@ -122,8 +122,9 @@ def _infer_options(spec: ModelSpec) -> ModelOptions:
         values |= asdict(spec.images) | {"size": spec.input.shape[2:]}
 
     dataset = spec.dataset or ""
+    origins = update_origins(spec.origins)
     return ModelOptions(
-        settings=Settings(**{name: value for name, value in values.items() if spec.origins.get(name) == OPTION}),
+        settings=Settings(**{name: value for name, value in values.items() if origins.get(name) == OPTION}),
         data=dataset if spec.has_labels else "",
         unlabelled="" if spec.has_labels else dataset,
         example=spec.example or "",

@@ -16,7 +16,7 @@ import numpy as np
 import psutil
 
 from benchmarks.serving.busy_site.machines import Machines
-from benchmarks.serving.busy_site.rival import Reply, measure_overlap
+from benchmarks.serving.busy_site.rival import ResponseBody, measure_overlap
 from benchmarks.serving.busy_site.situations import DEADLINE_S, STEP_S, Arrival, Situation
 from benchmarks.serving.busy_site.systems import System, make_url
 from drlctl.runtime.host.steal import StealMeter
@@ -52,20 +52,20 @@ class Played(msgspec.Struct):
     """Real CPU time of all processes on the devices, including their inference."""
 
 
-def is_same(response: Reply, expected: InferenceResponse) -> bool:
+def is_same(response: ResponseBody, expected: ResponseBody) -> bool:
     """Whether the classes are equal, and all boxes are within a pixel.  An encoder's outputs may differ by rounding."""
     if "outputs" in expected:
         return "outputs" in response and np.allclose(response["outputs"][0]["data"], expected["outputs"][0]["data"], rtol=0, atol=1e-5)
     found, wanted = (sorted([one["number"], *one["corners"]] for one in each.get("objects", ())) for each in (response, expected))
-    if response.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
+    if response.get("prediction") != expected["prediction"] or [row[0] for row in found] != [row[0] for row in wanted]:
         return False
     return np.allclose(found, wanted, rtol=0, atol=1)
 
 
-def score_prediction(response: Reply, expected: InferenceResponse) -> float:
+def score_prediction(response: ResponseBody, expected: ResponseBody) -> float:
     """1 for the true label, or without one for the untouched model's response.  Objects get their F1 score against that model's."""
     if expected.get("label") is not None:
-        return float(response.get("answer") == expected["label"])
+        return float(response.get("prediction") == expected["label"])
     if not expected.get("objects"):
         return float(is_same(response, expected))
     found = response.get("objects", ())
@@ -126,7 +126,7 @@ async def send_all(
     situation: Situation,
     arrivals: Sequence[Arrival],
     changes: Sequence[Change],
-    responses: dict[str, Reply],
+    responses: dict[str, ResponseBody],
     stretch: float,
 ) -> list[Reply]:
     clock = asyncio.get_running_loop().time

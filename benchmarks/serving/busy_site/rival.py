@@ -21,7 +21,7 @@ import onnxruntime
 from aiohttp import ClientError, ClientSession, web
 from PIL import Image
 
-Reply = dict[str, Any]
+ResponseBody = dict[str, Any]
 MEAN = np.array([0.485, 0.456, 0.406], np.float32)
 STD = np.array([0.229, 0.224, 0.225], np.float32)
 MIN_CONFIDENCE, MAX_OVERLAP = 0.25, 0.7
@@ -53,7 +53,7 @@ class PlainModel:
         self._resize(Image.open(io.BytesIO(file))).save(smaller, "JPEG", quality=90)
         return smaller.getvalue()
 
-    def answer(self, file: bytes) -> Reply:
+    def answer(self, file: bytes) -> ResponseBody:
         """The class or the objects, with the names that drlctl's JSON has."""
         image = Image.open(io.BytesIO(file))
         output = self._session.run(None, self.prepare(image))[0][0]
@@ -67,7 +67,7 @@ class PlainModel:
 class PlainEncoder(PlainModel):
     """The model of sequences.py, with requests and responses of the Open Inference Protocol."""
 
-    def answer(self, file: bytes) -> Reply:
+    def answer(self, file: bytes) -> ResponseBody:
         tokens = np.array([json.loads(file)["inputs"][0]["data"]], np.int64)
         return {"outputs": [{"data": self._session.run(None, {"tokens": tokens})[0][0].tolist()}]}
 
@@ -119,7 +119,7 @@ class Rival:
     async def report_ready(self, _: web.Request) -> web.Response:
         return web.Response()
 
-    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> Reply | None:
+    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> ResponseBody | None:
         if self._num_own >= queue:
             return None
         self._num_own += 1
@@ -129,12 +129,12 @@ class Rival:
             self._num_own -= 1
         return response | {"parameters": {"computed_on": self._options.name, "exact": not is_cheap}}
 
-    async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> Reply | None:
+    async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> ResponseBody | None:
         if self._options.shrink:
             file = self._model.shrink(file)
         try:
             async with asyncio.timeout(deadline_s), self._session.post(server, data=file, ssl=self._tls, raise_for_status=True) as reply:
-                response: Reply = await reply.json()
+                response: ResponseBody = await reply.json()
                 response["parameters"]["exact"] = not self._options.shrink
                 return response
         except (ClientError, TimeoutError):
@@ -142,7 +142,7 @@ class Rival:
         finally:
             self._sent_at_s[server].remove(began_s)
 
-    async def _offload(self, file: bytes, deadline_s: float) -> Reply | None:
+    async def _offload(self, file: bytes, deadline_s: float) -> ResponseBody | None:
         began_s = time.monotonic()
         queue = self._options.queue
         server, sent_at_s = min(self._sent_at_s.items(), key=lambda item: len(item[1]))

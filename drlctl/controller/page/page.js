@@ -141,7 +141,7 @@ const unpacked = ({ seen: [name, state, , cores, backlogS, bytesPerS, reachesClo
   ({ name, state, cores, backlogS, bytesPerS, reachesCloud, numSent, ...rest });
 
 function edgeBox({ name, state, cores, backlogS, bytesPerS, numSent, speed, num_devices }, total) {
-  const isLost = state === "does not reply";
+  const isLost = state === "does not answer";
   const facts = [speed && `speed ${percent(speed)}`, cores && `${cores} core${cores > 1 ? "s" : ""}, backlog ${time(backlogS)}`,
     bytesPerS && `uplink ${rate(bytesPerS)}`, num_devices && `${num_devices} device${num_devices > 1 ? "s" : ""}`];
   return html("div", `box ${isLost ? "bad" : ""}`, html("b", "", name === "cloud" ? "direct link" : name), total && percent(numSent / total),
@@ -406,7 +406,7 @@ function drawExplanation({ request, decider, observation, candidates }) {
     candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],
       bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),
       `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.total), each.preference === null ? "–" : `${Math.round(each.preference * 100)}%`)),
-    // Without a reply, the device knows only its own part.
+    // Without a response, the device knows only its own part.
     row("happened", html("b", "", "Measured"), bar(isAnswered ? parts_s : [parts_s[0], 0, 0, 0, 0], latency_s, fullS),
       time(latency_s), "", price(request.cost)),
     html("p", "legend soft", PARTS.map((part) => swatch(`var(--${part})`, part))));

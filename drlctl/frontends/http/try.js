@@ -9,7 +9,7 @@ const percent = (share) => `${(share * 100).toFixed(1)}%`;
 const picker = Object.assign(html("input", ""), { type: "file", accept: "image/*" });
 const models = Object.assign(html("select", ""), { ariaLabel: "Model", hidden: true });
 const canvas = Object.assign(html("canvas", ""), { hidden: true });
-const result = Object.assign(html("div", ""), { id: "prediction", role: "status" });
+const result = Object.assign(html("div", ""), { id: "response", role: "status" });
 const command = html("code", "soft");
 const section = Object.assign(
   html("section", "", html("div", "heading", html("h2", "", "Try an image"), models),
@@ -57,7 +57,7 @@ async function drawImage(file, objects) {
 }
 
 function describe(response) {
-  const found = [...prediction.classes, ...prediction.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
+  const found = [...response.classes, ...response.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
   if (response.objects.length > SHOWN_OBJECTS) found.push(html("p", "soft", `And ${response.objects.length - SHOWN_OBJECTS} more.`));
   const outputs = (response.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
   const shown = found.length || outputs.length ? [...found, ...outputs] : [html("p", "", "Nothing was found.")];
@@ -68,7 +68,7 @@ async function send(file) {
   if (!file) return;
   latest = file;
   const response = await fetch(address(), { method: "POST", body: file })
-    .then((response) => response.json())
+    .then((reply) => reply.json())
     .catch(() => ({ error: "The device is not responding." }));
   if (file !== latest) return;
   await drawImage(file, response.objects ?? []);
@@ -76,7 +76,7 @@ async function send(file) {
 }
 
 async function listModels() {
-  const names = await fetch("v2/models").then((response) => response.json()).then((body) => body.models).catch(() => null);
+  const names = await fetch("v2/models").then((reply) => reply.json()).then((body) => body.models).catch(() => null);
   if (!names) return setTimeout(listModels, 1000);  // the device is starting
   models.append(...names.map((name) => new Option(name)));
   models.hidden = names.length < 2;

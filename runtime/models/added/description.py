@@ -9,7 +9,7 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
 from drlctl.runtime.media.images import ImageSpec
-from drlctl.runtime.models.spec.settings import ASSUMED
+from drlctl.runtime.models.spec.settings import ASSUMED, update_origins
 
 SHOWN_CLASSES = 3
 _FITS = {
@@ -39,7 +39,8 @@ def describe(manifest: Manifest) -> list[Setting]:
     if not manifest.origins:
         return []
     rows = [*_describe_inputs(manifest), *_describe_outputs(manifest)]
-    return [Setting(option, value, manifest.origins.get(name, ASSUMED)) for name, option, value in rows]
+    origins = update_origins(manifest.origins)
+    return [Setting(option, value, origins.get(name, ASSUMED)) for name, option, value in rows]
 
 
 def describe_assumptions(manifest: Manifest) -> Iterator[str]:

@@ -31,7 +31,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     sampling_rate_hz: int | None = None
     standardise: bool | None = None
     """Whether the samples of a sound get the mean 0 and the variance 1."""
-    prediction_type: str | None = msgspec.field(name="answer", default=None)
+    prediction_type: str | None = None
     """Kind of the prediction (runtime/inference/quality.py)."""
     output: str | None = None
     """Name of the output that has the prediction, if there are several."""
@@ -59,3 +59,8 @@ def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
                 values[name] = value
                 origins[name] = origin
     return Settings(**values), origins
+
+
+def update_origins(origins: dict[str, str]) -> dict[str, str]:
+    """Stored origins, under the present names of their settings."""
+    return {RENAMED.get(name, name): origin for name, origin in origins.items()}

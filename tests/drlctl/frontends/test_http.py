@@ -280,8 +280,8 @@ def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, fro
     page = browser.new_page()
     page.goto(running.ready["page"])
     page.set_input_files("#try input", SEVEN)
-    page.wait_for_selector("#answer .share")
-    assert page.inner_text("#answer .share span") == "7"
+    page.wait_for_selector("#response .share")
+    assert page.inner_text("#response .share span") == "7"
     assert "Computed on" in page.inner_text("#response")
     page.wait_for_selector("#requests button")
     page.goto(f"http://{frontend}/livez")
