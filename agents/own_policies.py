@@ -122,7 +122,7 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
     return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*list_installed_policies(), *own)}
 
 
-def find_rule(name: str) -> HeuristicFactory | None:
+def find_heuristic(name: str) -> HeuristicFactory | None:
     """The factory of a rule that comes with drlctl, also with its tuned constants or its server; None for any other name."""
     rule, _, constants = name.partition(" ")
     if rule in TUNED_NAMES and constants:
@@ -134,7 +134,7 @@ def find_rule(name: str) -> HeuristicFactory | None:
 
 def find_factory(name: str) -> Callable[..., Any]:
     """The factory of a named rule, an agent, a class of the user or of an installed package.  Raises InvalidInput if there is none."""
-    if rule := find_rule(name):
+    if rule := find_heuristic(name):
         return rule
     if name.endswith(AGENT_SUFFIX):
         require("train")

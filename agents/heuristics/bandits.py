@@ -19,7 +19,7 @@ import math
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Cuts
+from drlctl.agents.heuristics.base import Cuts
 from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.agents.heuristics.selection import select
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
@@ -17,7 +17,7 @@ RATES_BYTES_PER_S = np.geomspace(1e3, 1e9, 601)
 """The possible thresholds."""
 
 
-class BandwidthThreshold(Rule):
+class BandwidthThreshold(Heuristic):
     """Chooses between one decision on the device and one on the edge, by the uplink's rate."""
 
     def __init__(self, action_set: CostModel) -> None:

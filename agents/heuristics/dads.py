@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Cuts, Rule
+from drlctl.agents.heuristics.base import Cuts, Heuristic
 from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
-class Dads(Rule):
+class Dads(Heuristic):
     """DADS with its modes for light and for heavy load."""
 
     def __init__(self, decisions: CostModel, server: Server = "edge") -> None:

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Cuts, Rule
+from drlctl.agents.heuristics.base import Cuts, Heuristic
 from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
-class Edgent(Rule):
+class Edgent(Heuristic):
     """The paper's static configuration, computed for every request."""
 
     def __init__(self, decisions: CostModel, server: Server = "edge") -> None:
@@ -38,7 +38,7 @@ class Edgent(Rule):
         return rank_in_time_first(latency_s, raw.deadline_s, self._exits_after)
 
 
-class EdgentExtended(Rule):
+class EdgentExtended(Heuristic):
     """Edgent's rule over all candidates, with the expected error in place of the exit's depth."""
 
     def __init__(self, action_set: CostModel) -> None:

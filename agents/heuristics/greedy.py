@@ -5,12 +5,12 @@ The prediction includes queues, but not the effect on later requests, which `que
 
 from __future__ import annotations
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
-class Greedy(Rule):
+class Greedy(Heuristic):
     """Minimises the expected cost of the current request."""
 
     def __init__(self, action_set: CostModel, name: str = "greedy") -> None:

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from drlctl.agents.heuristics.base import Cuts, Heuristic
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.heuristics.rule import Cuts, Rule
 from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
@@ -27,7 +27,7 @@ IGNORED = ("device_backlog_s", "uplink_outstanding_bytes", "wan_outstanding_byte
 """The queues that Neurosurgeon does not know."""
 
 
-class Neurosurgeon(Rule):
+class Neurosurgeon(Heuristic):
     """The paper's latency mode."""
 
     def __init__(self, decisions: CostModel, server: Server = "edge") -> None:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Cuts, Rule
+from drlctl.agents.heuristics.base import Cuts, Heuristic
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.core.admission import USABLE_SLACK
 
 
-class OffloadUnlessFull(Rule):
+class OffloadUnlessFull(Heuristic):
     """Takes the cheapest offload that is predicted to be on time, with the reserve of admission control; else the cheapest candidate."""
 
     def __init__(self, action_set: CostModel) -> None:

@@ -25,12 +25,12 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import DTypeLike
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
-class QueuePrice(Rule):
+class QueuePrice(Heuristic):
     """The queue-price rule, with the cost model's `queue_factors`, `fleet_factors` and `load_factors`."""
 
     def __init__(self, action_set: CostModel, name: str = "queue-price", dtype: DTypeLike = np.float64) -> None:

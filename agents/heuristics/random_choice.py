@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.advice import Advice
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
-class RandomChoice(Rule):
+class RandomChoice(Heuristic):
     """Draws values with its own generator, seeded by `reset`."""
 
     def __init__(self, action_set: CostModel) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.messages import TIERS
@@ -22,7 +22,7 @@ _LINKS = [ROW[f"{link}_outstanding_bytes"] for link in ("uplink", "wan")]
 _RATES = [ROW[f"{link}_rate_bytes_per_s"] for link in ("uplink", "wan")]
 
 
-class RecedingHorizon(Rule):
+class RecedingHorizon(Heuristic):
     """Scores each candidate by a plan that starts with it, and in which the greedy rule decides the later requests."""
 
     def __init__(self, action_set: CostModel) -> None:

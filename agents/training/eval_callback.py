@@ -71,7 +71,7 @@ class EvalCallback(BaseCallback):
         self._num_evaluations = num_evaluations
         share = held_out.scenario.training.varied_share
         self._episodes = [_Episodes("", held_out, 1 - share), *([_Episodes(VARIED, held_out.make_varied(), share)] if share else [])]
-        self._rule_costs = [each.held_out.evaluate_policy(QueuePrice(held_out.cost_model)) for each in self._episodes]
+        self._heuristic_costs = [each.held_out.evaluate_policy(QueuePrice(held_out.cost_model)) for each in self._episodes]
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds = 0.0
@@ -136,9 +136,9 @@ class EvalCallback(BaseCallback):
 
     def _show(self, point: CurvePoint) -> None:
         self.logger.record("evaluation/learned_cost", point.learned_cost)
-        self.logger.record("evaluation/rule_cost", point.rule_cost)
+        self.logger.record("evaluation/heuristic_cost", point.heuristic_cost)
         self.logger.dump(point.timesteps)
-        text = f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price {point.rule_cost:.4f}"
+        text = f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price {point.heuristic_cost:.4f}"
         share = min(1.0, point.timesteps / self._manifest.provenance.timesteps)
         if 0 < share < 1:
             text += f"; about {self.seconds * (1 / share - 1):.0f} s of learning left"
@@ -159,7 +159,7 @@ class EvalCallback(BaseCallback):
             timesteps=self.phase.first_step + self.num_timesteps,
             seconds=round(self.seconds, 3),
             learned_cost=float(costs[0].mean()),
-            rule_cost=self._manifest.scores["queue-price"],
+            heuristic_cost=self._manifest.scores["queue-price"],
             is_best=is_best,
         )
         self.curve.append(point)
@@ -167,12 +167,12 @@ class EvalCallback(BaseCallback):
         return point
 
     def _weight_costs(self, costs: Sequence[Any]) -> float:
-        parts = zip(costs, self._episodes, self._rule_costs, strict=True)
+        parts = zip(costs, self._episodes, self._heuristic_costs, strict=True)
         return float(sum(np.mean(cost) * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts))
 
     def _save(self, bundle: Bundle, costs: Sequence[NDArray[np.float64]]) -> Bundle:
         scores = dict(self._manifest.scores)
-        for each, learned, rule in zip(self._episodes, costs, self._rule_costs, strict=True):
+        for each, learned, rule in zip(self._episodes, costs, self._heuristic_costs, strict=True):
             scores |= {f"queue-price{each.suffix}": float(rule.mean()), f"learned{each.suffix}": float(learned.mean())}
         manifest = replace(self._manifest, scores=scores)
         return save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path)

@@ -55,7 +55,7 @@ class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
     """Training time so far, without evaluations."""
     learned_cost: float
     """Mean cost per request on the held-out episodes."""
-    rule_cost: float
+    heuristic_cost: float
     """The queue price's mean cost per request on the same episodes."""
     is_best: bool
     """Whether this network became the bundle."""

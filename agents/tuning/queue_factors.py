@@ -61,13 +61,13 @@ def add_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[
         return scenario
     decisions = decisions or build_action_set_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
-    tuned = tune_plain_rule(priced, profile, decisions)
+    tuned = tune_plain_heuristic(priced, profile, decisions)
     if not list_event_driven_features(scenario):
-        tuned = extend_rule(tuned, profile, decisions)
+        tuned = extend_heuristic(tuned, profile, decisions)
     return replace(scenario, queue_factors=tuned.queue_factors, fleet_factors=tuned.fleet_factors, load_factors=tuned.load_factors)
 
 
-def tune_plain_rule(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
+def tune_plain_heuristic(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
     """The scenario with the best factors found for the rule that prunes."""
     if scenario.topology.num_devices == 1:
         return replace(scenario, queue_factors=tune_factors(scenario, profile, decisions))
@@ -75,8 +75,8 @@ def tune_plain_rule(scenario: Scenario, profile: Profile, decisions: Sequence[De
     return replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
 
 
-def extend_rule(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
-    """A result of `tune_plain_rule` with the constants of the extended rule, or unchanged if that costs no less."""
+def extend_heuristic(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
+    """A result of `tune_plain_heuristic` with the constants of the extended rule, or unchanged if that costs no less."""
     assert tuned.queue_factors is not None
     effort = replace(
         _EXTENDED, num_episodes=tuned.scale_episodes(_EXTENDED.num_episodes), num_final=tuned.scale_episodes(_EXTENDED.num_final)

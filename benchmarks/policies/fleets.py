@@ -26,7 +26,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
+from drlctl.agents.tuning.queue_factors import extend_heuristic, tune_plain_heuristic
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -78,11 +78,11 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool) -> dict[str, Sequence[Policy]]:
     """The reference first, which is the plain rule, tuned as in version 0.3.0."""
     decisions = build_action_set_costs(scenario, profile).decisions
-    known = tune_plain_rule(scenario, profile, decisions)
+    known = tune_plain_heuristic(scenario, profile, decisions)
     model = build_action_set_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
-        "with the extended rule": [QueuePrice(build_action_set_costs(extend_rule(known, profile, decisions), profile))],
+        "with the extended rule": [QueuePrice(build_action_set_costs(extend_heuristic(known, profile, decisions), profile))],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "pretrained": [make_pretrained_policy(model)],

@@ -54,7 +54,7 @@ def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
             steps, costs = zip(*((point.timesteps / 1000, point.learned_cost) for point in curve), strict=True)
             plot.plot(steps, costs, color=f"C{index}", alpha=0.7, label=None if trained.seed else algo.upper())
         cells.append(f"{np.mean(percents):+z.1f} ({max(percents):+z.1f})")
-    plot.axhline(curve[0].rule_cost, color="black", linestyle="--", label="queue price, not tuned")
+    plot.axhline(curve[0].heuristic_cost, color="black", linestyle="--", label="queue price, not tuned")
     plot.set(title=scenario.name, xlabel="thousand steps", ylabel="cost per request")
     return cells
 

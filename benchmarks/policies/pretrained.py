@@ -22,7 +22,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
+from drlctl.agents.tuning.queue_factors import extend_heuristic, tune_plain_heuristic
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile
@@ -44,8 +44,8 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
     episodes = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_EPISODE)
     action_set = episodes.cost_model
 
-    plain = tune_plain_rule(scenario, profile, decisions)
-    extended = plain if is_slow else extend_rule(plain, profile, decisions)
+    plain = tune_plain_heuristic(scenario, profile, decisions)
+    extended = plain if is_slow else extend_heuristic(plain, profile, decisions)
     policies: dict[str, BatchPolicy] = {
         "pretrained": make_pretrained_policy(action_set),
         "`queue-price-tuned`, with the extended rule": QueuePrice(build_cost_model(profile, extended, decisions)),

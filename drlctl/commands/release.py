@@ -110,10 +110,10 @@ def command(
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     policy_specs = assign_policy_spec(policy, site, folders)
     if policy in TUNED_NAMES:
-        from drlctl.workflows.training.measured_site import tune_rule
+        from drlctl.workflows.training.measured_site import tune_heuristic
 
         note(f"tuning {policy} in a simulation of the site")
-        policy_specs = {model: tune_rule(policy, site, model) for model in policy_specs}
+        policy_specs = {model: tune_heuristic(policy, site, model) for model in policy_specs}
     release, order = publish(
         site,
         folders,

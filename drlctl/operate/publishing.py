@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from msgspec.structs import asdict, replace
 
 from drlctl.agents.heuristics.tuned import TUNED_NAMES
-from drlctl.agents.own_policies import find_factory, find_rule
+from drlctl.agents.own_policies import find_factory, find_heuristic
 from drlctl.envs.scenario import Scenario
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.named_policies import NamedPolicy
@@ -332,7 +332,7 @@ def _choose_policies(
                     policy, measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec), scenario, tell
                 )
         policy.bundle.check_built(manifest)
-        _check_rule(policy)
+        _check_heuristic(policy)
         chosen[name] = policy
     return chosen
 
@@ -349,9 +349,9 @@ def _find_kept_policy(folder: ReleaseFolder, base: Release, model: str, tell: Ca
         return None
 
 
-def _check_rule(policy: ModelPolicy) -> None:
+def _check_heuristic(policy: ModelPolicy) -> None:
     """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
-    if find_rule(policy.policy_spec) is None:
+    if find_heuristic(policy.policy_spec) is None:
         return
     try:
         NamedPolicy(policy.policy_spec, policy.cost_model, policy.bundle.manifest.cost_model)

@@ -27,7 +27,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.own_policies import find_rule
+from drlctl.agents.own_policies import find_heuristic
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
@@ -206,7 +206,7 @@ class PolicyLoader:
             log.warning("%s", policy.warning)
         all_decisions, action_set = _list_for_named_policy(policy, manifest, allowance)
         named_policy: NamedPolicy | NamedPolicyProcess | None = None
-        if find_rule(policy.policy_spec):
+        if find_heuristic(policy.policy_spec):
             named_policy = NamedPolicy(policy.policy_spec, all_decisions, action_set)
         elif policy.policy_spec:
             target = find_allowed(policy.policy_spec, self._config.allowed_policies)

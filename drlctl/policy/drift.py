@@ -262,7 +262,7 @@ class DriftWatch:
         if (before ^ self.beyond) & CONDITIONS:  # these parts decide whether `rule` has the tuned factors
             self._rule = None
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
-        self._update_rule_speeds()
+        self._update_heuristic_speeds()
         is_suspect = any(self._is_off(part, samples.last) for part, samples in self._samples.items() if samples.last is not None)
         if self.cost_model.speeds is not None and not self.beyond and not is_suspect:
             self._check_at_s = at_s + BATCH_S
@@ -312,7 +312,7 @@ class DriftWatch:
         samples.beyond_since_s = min(samples.beyond_since_s, self._now_s) if is_beyond else math.inf
         return samples.oldest_at_s - samples.beyond_since_s >= FOLLOW_S
 
-    def _update_rule_speeds(self) -> None:
+    def _update_heuristic_speeds(self) -> None:
         """Give the rule the measured speeds during drift.  That takes milliseconds, so changes of less than a fifth do not count."""
         ratios = {drift.part: drift.ratio for drift in self.drift if self.beyond}
         factors = {tier: ratios.get(tier, 1.0) for tier in TIERS}

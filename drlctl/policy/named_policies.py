@@ -34,7 +34,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.own_policies import CheckedPolicy, find_factory, find_rule
+from drlctl.agents.own_policies import CheckedPolicy, find_factory, find_heuristic
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
@@ -113,7 +113,7 @@ class NamedPolicy:
             return
         action_set = fit_to_speeds(self._action_set, speeds)
         # A rule that has the method `choose` keeps no state between requests.
-        is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
+        is_stateless = find_heuristic(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
             self._make(fit_to_speeds(self._decisions, speeds), action_set)
         self._speeds = speeds

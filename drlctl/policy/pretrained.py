@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
-from drlctl.agents.own_policies import find_rule
+from drlctl.agents.own_policies import find_heuristic
 from drlctl.envs.cost.action_set import build_general_action_set
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
@@ -49,7 +49,7 @@ def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = ""
     codecs = scenario.techniques.image_codecs
     if codecs == NO_TECHNIQUES.image_codecs:
         codecs = IMAGE_CODECS
-        if policy_spec and not find_rule(policy_spec):
+        if policy_spec and not find_heuristic(policy_spec):
             codecs += NO_TECHNIQUES.image_codecs
     named = filter(is_for_images, scenario.lossy.named)
     return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))

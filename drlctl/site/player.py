@@ -29,7 +29,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import BundleFiles, open_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.own_policies import find_rule
+from drlctl.agents.own_policies import find_heuristic
 from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
@@ -192,7 +192,7 @@ class EpisodePlayer:
         fallback = QueuePrice(action_set)
         policy: Policy = fallback
         match order.policy:
-            case str(name) if rule := find_rule(name):
+            case str(name) if rule := find_heuristic(name):
                 policy = rule(decisions, action_set)
             case str(name) if name in self._allowed:
                 policy = _AllowedPolicy(name, NamedPolicyProcess(self._allowed[name], decisions, action_set, PATIENCE_S))

@@ -178,7 +178,7 @@ def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, p
 
     def print_point(_: str, share: float) -> None:
         point = read_curve(folder.training / CURVE_NAME)[-1]
-        note(f"      step {point.timesteps:>7,}: reward {-point.learned_cost:.3f}, tuned heuristic {-point.rule_cost:.3f}")
+        note(f"      step {point.timesteps:>7,}: reward {-point.learned_cost:.3f}, tuned heuristic {-point.heuristic_cost:.3f}")
         progress("training", share)
 
     trained = train(

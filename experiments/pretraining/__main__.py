@@ -64,7 +64,7 @@ class Judged(NamedTuple):
 
     drawn: DrawnScenario
     held_out: HeldOut
-    rule_cost: float
+    heuristic_cost: float
 
 
 def select_judged(drawn_scenarios: Iterable[DrawnScenario]) -> Iterator[Judged]:
@@ -73,15 +73,15 @@ def select_judged(drawn_scenarios: Iterable[DrawnScenario]) -> Iterator[Judged]:
         scenario = drawn.scenario
         num_steps = NUM_JUDGED_STEPS_SLOW if list_event_driven_features(scenario) else NUM_JUDGED_STEPS
         held_out = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
-        rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
-        if 0 < rule_cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
-            yield Judged(drawn, held_out, rule_cost)
+        heuristic_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
+        if 0 < heuristic_cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
+            yield Judged(drawn, held_out, heuristic_cost)
 
 
 def describe_progress(scorer: CandidateScorer, judged: Sequence[Judged]) -> str:
     """The scorer's cost against the untuned queue price."""
     choose = make_action_selector(ScoringNetwork(scorer.shape, scorer.arrays()))
-    changes = np.array([100 * (each.held_out.costs(choose).mean() / each.rule_cost - 1) for each in judged])
+    changes = np.array([100 * (each.held_out.costs(choose).mean() / each.heuristic_cost - 1) for each in judged])
     in_fleets = changes[[each.drawn.scenario.topology.num_devices > 1 for each in judged]]
     return (
         f"cost against the queue price {changes.mean():+.1f} % on average, median {np.median(changes):+.1f}, worst {changes.max():+.0f},"

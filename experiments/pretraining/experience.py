@@ -64,7 +64,7 @@ class Experience(NamedTuple):
     returns: ObsTensors | None
     """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
     num_steps: int
-    rule_lead: float = 0.0
+    heuristic_lead: float = 0.0
     """How much less the queue price costs than the network, relative to the mean of both; 0 unless the two have competed."""
 
 
@@ -78,7 +78,7 @@ def explore(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, r
 
     is_fleet = scenario.topology.num_devices >= LARGE_FLEET
     arrivals = scenario.topology.num_devices * compute_mean_rate_per_s(scenario.workload) * scenario.workload.deadline_s
-    yield compete_with_rule(drawn, network, rng)
+    yield compete_with_heuristic(drawn, network, rng)
     if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
         yield vary_prices(drawn, network, rng)
     else:
@@ -160,7 +160,7 @@ def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Ge
     return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
 
 
-def compete_with_rule(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+def compete_with_heuristic(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
     """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this scenario."""
     if list_event_driven_features(drawn.scenario):  # it would take too long
         return None
@@ -177,14 +177,14 @@ def compete_with_rule(drawn: DrawnScenario, network: ScoringNetwork, rng: np.ran
     for _ in range(sim.num_requests):
         features = encoder.encode(raw)
         logits = network.compute_logits(features.state, features.candidates, features.mask)
-        of_rule = rule.values(raw).argmin(axis=0)
+        of_heuristic = rule.values(raw).argmin(axis=0)
         advised = np.full(logits.shape, MASKED_LOGIT, np.float32)
-        advised[envs, of_rule] = 0.0
+        advised[envs, of_heuristic] = 0.0
 
         best = _rank(np.maximum(log_softmax(logits, axis=1), advised))
         steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, advised))))
 
-        step = sim.step(np.where(envs < NUM_RACES, of_rule, logits.argmax(axis=1)))
+        step = sim.step(np.where(envs < NUM_RACES, of_heuristic, logits.argmax(axis=1)))
         raw = step.raw
         costs -= step.reward
 
@@ -193,7 +193,7 @@ def compete_with_rule(drawn: DrawnScenario, network: ScoringNetwork, rng: np.ran
     if sure_lead < FULL_LEAD / 10:
         return None
     advantages = np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD))
-    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(rule_lead=float(sure_lead))
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(heuristic_lead=float(sure_lead))
 
 
 def _shift_policy(steps: Sequence[tuple[Float32, ...]], advantages: np.ndarray, num_steps: int, rng: np.random.Generator) -> Experience:

@@ -21,7 +21,14 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, StateValue
-from drlctl.experiments.pretraining.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, compete_with_rule, explore
+from drlctl.experiments.pretraining.experience import (
+    GROUP_SIZE,
+    NUM_CRITIC_INPUTS,
+    Experience,
+    centre_groups,
+    compete_with_heuristic,
+    explore,
+)
 from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
 SCENARIOS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
@@ -52,7 +59,7 @@ class Improver:
         self._optimiser = torch.optim.Adam(scorer.parameters(), fused=True)
         self._critic_optimiser = torch.optim.Adam(self.critic.parameters(), CRITIC_LEARNING_RATE, fused=True)
         self._recent: deque[Experience] = deque(maxlen=NUM_KEPT)
-        self._rule_leads: dict[int, float] = {}
+        self._heuristic_leads: dict[int, float] = {}
         """The seed of each scenario to replay -> the queue price's lead there."""
         self._rng = np.random.default_rng(0)
         self.num_steps = 0
@@ -81,16 +88,16 @@ class Improver:
             self._recent.extend(experiences)
             self.num_steps += sum(each.num_steps for each in experiences)
 
-            self._rule_leads[seed] = max((each.rule_lead for each in experiences), default=0.0)
-            if self._rule_leads[seed] <= REPLAY_LEAD:
-                del self._rule_leads[seed]
+            self._heuristic_leads[seed] = max((each.heuristic_lead for each in experiences), default=0.0)
+            if self._heuristic_leads[seed] <= REPLAY_LEAD:
+                del self._heuristic_leads[seed]
 
     def _draw_replayed(self) -> list[int]:
         """The seeds of some earlier scenarios, each with a probability proportional to the queue price's lead."""
-        if len(self._rule_leads) <= NUM_REPLAYED:
-            return list(self._rule_leads)
-        leads = np.array(list(self._rule_leads.values()))
-        return list(map(int, self._rng.choice(list(self._rule_leads), NUM_REPLAYED, replace=False, p=leads / leads.sum())))
+        if len(self._heuristic_leads) <= NUM_REPLAYED:
+            return list(self._heuristic_leads)
+        leads = np.array(list(self._heuristic_leads.values()))
+        return list(map(int, self._rng.choice(list(self._heuristic_leads), NUM_REPLAYED, replace=False, p=leads / leads.sum())))
 
     def _compute_loss(self, batch: ObsTensors, entropy_coefficient: float) -> torch.Tensor:
         log_probabilities = self._scorer(batch).log_softmax(dim=1)
@@ -108,7 +115,7 @@ def _play_scenario(draw_scenarios: DrawScenarios, networks: bytes, explored: ran
     network, critic = pickle.loads(networks)  # noqa: S301  # from the parent process
     drawn = next(draw_scenarios(seed))
     rng = np.random.default_rng([explored.start, seed])  # a replayed scenario gets new episodes
-    experiences = explore(drawn, network, critic, rng) if seed in explored else [compete_with_rule(drawn, network, rng)]
+    experiences = explore(drawn, network, critic, rng) if seed in explored else [compete_with_heuristic(drawn, network, rng)]
     return pickle.dumps(list(filter(None, experiences)))
 
 

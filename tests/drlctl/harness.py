@@ -90,7 +90,9 @@ def true_model() -> CostModel:
     return build_action_set_costs(*make_pair())
 
 
-def rule_bundle(cost_model: CostModel | None = None, made_at: str = "2020-01-01T00:00:00+00:00", scenario: str = "congested") -> Bundle:
+def heuristic_bundle(
+    cost_model: CostModel | None = None, made_at: str = "2020-01-01T00:00:00+00:00", scenario: str = "congested"
+) -> Bundle:
     """A bundle that decides as the queue price."""
     bundle = make_bundle(cost_model=cost_model or true_model(), scale=0.0)
     provenance = replace(bundle.manifest.provenance, created_at=made_at, scenario=scenario)
@@ -224,7 +226,7 @@ class Harness:
 
 
 def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, Harness]:
-    supervisor = Supervisor(released(rule_bundle()), Metrics(lambda: True), recorder=recorder)
+    supervisor = Supervisor(released(heuristic_bundle()), Metrics(lambda: True), recorder=recorder)
     supervisor.loaded.scenario = parse_site_config(f"site.max_drift = {max_drift}")
     return supervisor, device_of(supervisor, b"first")
 

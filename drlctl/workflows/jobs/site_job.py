@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.own_policies import find_rule
+from drlctl.agents.own_policies import find_heuristic
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import FitJob, RoundRecord
@@ -79,7 +79,7 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
         policy = releases.policy(release, job.model)
         if policy.cost_model.job is not None and not policy.policy_spec:
             return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-        if policy.policy_spec and find_rule(policy.policy_spec) is None:  # an own class may decide tau
+        if policy.policy_spec and find_heuristic(policy.policy_spec) is None:  # an own class may decide tau
             return job
     if demands_policy:
         raise InvalidConfig(NOBODY_DECIDES)

@@ -299,7 +299,7 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
     return lines
 
 
-def tune_rule(name: str, site: Path, model: str) -> str:
+def tune_heuristic(name: str, site: Path, model: str) -> str:
     """Tune a rule in the scenario of a site's model, and return the text by which a release names it.  Raises as `fit_site_scenario`."""
     scenario, profile = fit_site_scenario(site, model).pair
     return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))

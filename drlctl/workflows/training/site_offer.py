@@ -9,10 +9,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.rule import Rule
+from drlctl.agents.heuristics.base import Heuristic
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.own_policies import find_rule
+from drlctl.agents.own_policies import find_heuristic
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
 from drlctl.console.output import note
@@ -40,13 +40,13 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     offered, released = (
         ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle for bundle in (trained, site.policy.bundle)
     )
-    in_use: Rule | BundlePolicy = BundlePolicy(released)
+    in_use: Heuristic | BundlePolicy = BundlePolicy(released)
     if policy_spec := site.policy.policy_spec:
-        if factory := find_rule(policy_spec):
+        if factory := find_heuristic(policy_spec):
             rule = factory(build_cost_model(profile, scenario), released.manifest.cost_model)
         else:
             rule = None
-        if not isinstance(rule, Rule):
+        if not isinstance(rule, Heuristic):
             note(f"the site runs {policy_spec}; only `drlctl evaluate --site` and a release's canary can compare with that")
             return True
         in_use = rule

@@ -82,7 +82,7 @@ def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     """Training starts with the fixed tau that costs least with the queue price."""
     bundle, curve = load_bundle(folder / BUNDLE_NAME), (folder / "curve.jsonl").read_text().splitlines()
     first = msgspec.json.decode(curve[0], type=dict[str, float | bool])
-    assert first["rule_cost"] == pytest.approx(bundle.manifest.scores["queue-price"])
+    assert first["heuristic_cost"] == pytest.approx(bundle.manifest.scores["queue-price"])
     fixed = {tau: bundle.manifest.scores[f"queue-price, tau {tau}"] for tau in BESIDE.taus}
     assert bundle.manifest.cost_model.job is not None
     assert bundle.manifest.cost_model.job.tau == min(fixed, key=fixed.__getitem__)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tuned import format_tuned, parse_tuned
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import add_queue_factors, extend_rule, simulate_mean_costs, tune_factors, tune_plain_rule
+from drlctl.agents.tuning.queue_factors import add_queue_factors, extend_heuristic, simulate_mean_costs, tune_factors, tune_plain_heuristic
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import ProfiledScenario
@@ -43,8 +43,8 @@ def test_the_extended_rule_is_kept_where_it_saves_cost() -> None:
     """ResNet-50 in bursts of more than twice its capacity."""
     scenario, profile = resolve(load_scenario(RESNET, settings=[EXACT]), None)
     decisions = build_action_set_costs(scenario, profile).decisions
-    plain = tune_plain_rule(scenario, profile, decisions)
-    extended = extend_rule(plain, profile, decisions)
+    plain = tune_plain_heuristic(scenario, profile, decisions)
+    extended = extend_heuristic(plain, profile, decisions)
 
     episodes = HeldOut(scenario, profile, decisions, 64)
     rules = [QueuePrice(build_action_set_costs(each, profile, decisions=decisions)) for each in (plain, extended)]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from drlctl.controller.candidate import Candidate
 from drlctl.controller.holdings import GATHER_S
 from drlctl.policy.named_policies import NamedPolicy
-from tests.drlctl.harness import digest_of, released, rule_bundle, supervised, true_model
+from tests.drlctl.harness import digest_of, heuristic_bundle, released, supervised, true_model
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +19,7 @@ def test_a_candidate_that_fits_ends_the_drift() -> None:
     supervisor, harness = supervised()
     harness.slowdowns = {"edge": 15}
     harness.run(5)
-    supervisor.offer(candidate := released(rule_bundle(true_model().slowed({"device": 1, "edge": 15, "cloud": 1}))))
+    supervisor.offer(candidate := released(heuristic_bundle(true_model().slowed({"device": 1, "edge": 15, "cloud": 1}))))
     assert {each.decided_by for each in harness.run(10)} == {"fallback", "policy"}
     assert "in canary" in supervisor.view.news
     harness.run(50)
@@ -30,7 +30,7 @@ def test_a_candidate_that_fits_ends_the_drift() -> None:
 
 def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
     supervisor, harness = supervised()
-    before, candidate = supervisor.loaded, released(rule_bundle(), policy_spec="greedy")
+    before, candidate = supervisor.loaded, released(heuristic_bundle(), policy_spec="greedy")
     harness.hidden_joules = lambda origin: 5.0 if origin.digest == digest_of(candidate) else 0.0
     supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
     supervisor.offer(candidate)
@@ -44,7 +44,7 @@ def test_a_candidate_does_not_pass_by_the_good_decisions_of_its_fallback(monkeyp
     monkeypatch.setattr(NamedPolicy, "decide", lambda *_: 1 / 0)
     supervisor, harness = supervised()
     supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
-    supervisor.offer(released(rule_bundle(), policy_spec="greedy"))
+    supervisor.offer(released(heuristic_bundle(), policy_spec="greedy"))
     harness.run(20)
     assert "rolled back: its policy fails" in supervisor.view.news
 
@@ -53,7 +53,7 @@ def test_new_weights_are_not_judged_by_the_old_ones() -> None:
     """The owner no longer cares about energy."""
     supervisor, harness = supervised()
     objective = replace(true_model().objective, energy_per_joule=0.0)
-    supervisor.offer(candidate := released(rule_bundle(replace(true_model(), objective=objective))))
+    supervisor.offer(candidate := released(heuristic_bundle(replace(true_model(), objective=objective))))
     harness.hidden_joules = lambda origin: 5.0 if origin.digest == digest_of(candidate) else 0.0
     harness.run(60)
     assert supervisor.loaded is candidate
@@ -63,7 +63,7 @@ def test_a_late_response_costs_a_miss_and_an_unfit_input_is_a_failure() -> None:
     supervisor, harness = supervised()
     harness.run(0.25)
     request = supervisor.history.latest[0]
-    candidate = Candidate(released(rule_bundle(), policy_spec="greedy"), supervisor.loaded, "trial")
+    candidate = Candidate(released(heuristic_bundle(), policy_spec="greedy"), supervisor.loaded, "trial")
     candidate.canary = Mock()
     for status, is_unfit in (("ok", False), ("late", False), ("ok", True)):
         candidate.count("door", replace(request.ended, status=status), replace(request.origin, is_unfit=is_unfit), 0.0)

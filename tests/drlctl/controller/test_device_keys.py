@@ -12,7 +12,7 @@ from drlctl.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
 from drlctl.controller.supervisor import MAX_DEVICES
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
-from tests.drlctl.harness import Harness, device_of, digest_of, released, rule_bundle, supervised
+from tests.drlctl.harness import Harness, device_of, digest_of, heuristic_bundle, released, supervised
 
 
 def report_of(name: str) -> DeviceReport:
@@ -79,7 +79,7 @@ def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate() -> Non
         return harness
 
     harnesses = [*(connect("liar", claimed) for claimed in "abcab"), *(connect(name, "device") for name in "abc")]
-    supervisor.offer(released(rule_bundle(made_at="2021")))
+    supervisor.offer(released(heuristic_bundle(made_at="2021")))
     while supervisor.view.candidate:
         for harness in harnesses:
             assert harness.now_s < 200

@@ -22,7 +22,7 @@ from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, 
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
-from tests.drlctl.harness import device_of, released, rule_bundle, supervised
+from tests.drlctl.harness import device_of, heuristic_bundle, released, supervised
 
 EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
 BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
@@ -61,7 +61,7 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
 def test_a_device_without_room_is_in_the_log_and_the_status(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr("drlctl.controller.supervisor.MAX_DEVICES", 2)
     metrics = Metrics(lambda: True)
-    supervisor = Supervisor(released(rule_bundle()), metrics)
+    supervisor = Supervisor(released(heuristic_bundle()), metrics)
     hear(supervisor, range(5), EMPTY, 0.0)
     for at_s in (0.0, 1.0):
         supervisor.tell_problems(at_s)

@@ -25,7 +25,7 @@ from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.messages.health import Condition
 from drlctl.workflows.jobs.site_job import SiteJob
 from tests.drlctl.bundles import make_bundle
-from tests.drlctl.harness import device_of, released, rule_bundle, supervised, true_model
+from tests.drlctl.harness import device_of, heuristic_bundle, released, supervised, true_model
 from tests.drlctl.processes import page
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
@@ -117,7 +117,7 @@ def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_lab
 
 
 def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
-    supervisor = Supervisor(released(rule_bundle(), policy_spec="random"), Metrics(lambda: True))
+    supervisor = Supervisor(released(heuristic_bundle(), policy_spec="random"), Metrics(lambda: True))
     device_of(supervisor, b"first").run(1)
     candidates = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies).candidates
     assert [one.preference for one in candidates if one.is_chosen] == [None]

@@ -24,11 +24,11 @@ from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
 from drlctl.site.releases import ReleaseFolder, RolloutState
 from tests.drlctl.bundles import make_bundle
-from tests.drlctl.harness import device_of, digest_of, released, rule_bundle, true_model
+from tests.drlctl.harness import device_of, digest_of, heuristic_bundle, released, true_model
 
 
 def version(name: str) -> LoadedRelease:
-    return released(rule_bundle(made_at=name), version=name)
+    return released(heuristic_bundle(made_at=name), version=name)
 
 
 def number_of(loaded: LoadedRelease) -> int:
@@ -138,7 +138,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
     def erring(name: str, error: float) -> LoadedRelease:
         model = true_model()
         model = replace(model, expected_error=(error,) * len(model.expected_error), objective=replace(model.objective, error=20.0))
-        return released(rule_bundle(model, made_at=name), version=name)
+        return released(heuristic_bundle(model, made_at=name), version=name)
 
     new = erring("new", 0.5)
     supervisor = started(erring("old", old_error))
@@ -154,7 +154,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
 def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_canary() -> None:
     supervisor = started(old := version("old"))
     hear(supervisor, 0.0, camera=old)
-    supervisor.offer(released(rule_bundle(), "old", policy_spec="own:Rule"), "direct")
+    supervisor.offer(released(heuristic_bundle(), "old", policy_spec="own:Rule"), "direct")
     view = ReleaseView(present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed")
     supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
     assert supervisor.loaded is old

@@ -21,7 +21,7 @@ from drlctl.envs.cost.ranges import LinkRange
 from drlctl.policy.drift import DriftWatch, compare_link_times
 from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
 from drlctl.runtime.profiling.profile import Cores
-from tests.drlctl.harness import Harness, device_of, make_pair, released, rule_bundle, share_on, supervised, true_model
+from tests.drlctl.harness import Harness, device_of, heuristic_bundle, make_pair, released, share_on, supervised, true_model
 from tests.envs.profiles import make_observation
 
 
@@ -103,7 +103,7 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
 
 
 def after_varied_training() -> tuple[Supervisor, Harness]:
-    supervisor = Supervisor(released(rule_bundle(build_action_set_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
+    supervisor = Supervisor(released(heuristic_bundle(build_action_set_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
     return supervisor, device_of(supervisor, b"first")
 
 
@@ -117,7 +117,7 @@ def test_after_varied_training_no_link_is_drift(slowdown: float) -> None:
 
 def test_far_more_requests_than_in_training_are_drift() -> None:
     """20 requests a second, where the heaviest bursts of the training had 5."""
-    supervisor = Supervisor(released(rule_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
+    supervisor = Supervisor(released(heuristic_bundle(replace(true_model(), shortest_gap_s=0.2))), Metrics(lambda: True))
     harness = device_of(supervisor, b"first")
     assert harness.run(6)[-1].decided_by == "fallback"
     assert beyond(supervisor) == {"load": pytest.approx(0.25, rel=0.1)}
@@ -169,7 +169,7 @@ def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
 
 
 def test_drift_is_reported_but_does_not_displace_a_rule() -> None:
-    supervisor = Supervisor(released(rule_bundle(), policy_spec="greedy"), Metrics(lambda: True))
+    supervisor = Supervisor(released(heuristic_bundle(), policy_spec="greedy"), Metrics(lambda: True))
     harness = device_of(supervisor, b"first")
     harness.slowdowns = {"edge": 8}
     assert {each.decided_by for each in harness.run(5)} == {"policy"}
@@ -201,10 +201,12 @@ def test_no_report_breaks_the_controller_or_its_page(
     link = LinkView(rate_bytes_per_s=rate, delay_s=delay_s, outstanding_bytes=rate, age_s=0)
     report = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="edge"),) * 3, links=(link, link), ended=(ended, ended))
     seen = replace(make_observation(file_bytes=count), request_id=ended.request_id, links=(link, link), deadline_s=delay_s)
-    report = replace(report, origins=(DecisionOrigin(observation=seen, reason="policy", digest=rule_bundle().manifest.digest, turn=count),))
+    report = replace(
+        report, origins=(DecisionOrigin(observation=seen, reason="policy", digest=heuristic_bundle().manifest.digest, turn=count),)
+    )
     drift = Drift(part="edge", expected_s=1e6, measured_s=max(busy_s, 1e-9), is_beyond_limit=True)
     report = replace(report, drift=(drift,))
-    supervisor.offer(released(rule_bundle(made_at="2021")))
+    supervisor.offer(released(heuristic_bundle(made_at="2021")))
     for at_s in range(1, 25):
         supervisor.read(Sender(b"first"), report, at_s)
     json.dumps(msgspec.to_builtins(supervisor.drift), allow_nan=False)

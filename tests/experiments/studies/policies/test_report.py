@@ -39,7 +39,7 @@ from tests.experiments.studies.policies.test_comparison import make_matchup, mak
 from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
 
 CURVE = b"".join(
-    b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"rule_cost":1.1,"is_best":true}\n' % point
+    b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"heuristic_cost":1.1,"is_best":true}\n' % point
     for point in ((0, 2.0), (1000, 1.2), (2000, 1.0))
 )
 PNG = b"\x89PNG\r\n\x1a\n"

@@ -18,7 +18,7 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import TIERS, Decision, Observation
 
 
-class Rule(ABC):
+class Heuristic(ABC):
     """Takes the decision with the least value, among the allowed ones that pruning.py leaves.  A subclass computes the values.
 
     Use one instance per thread, because the predictor reuses its buffers.
