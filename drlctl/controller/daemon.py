@@ -26,9 +26,9 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.controller.dashboard.routes import make_page_routes
 from drlctl.controller.file_server import FileServer
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.routes import make_page_routes
 from drlctl.controller.recorder import Recorder
 from drlctl.controller.release_keeper import ReleaseKeeper
 from drlctl.controller.release_source import ReleaseSource

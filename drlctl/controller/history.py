@@ -1,4 +1,4 @@
-"""The recent past of a controller, for its live page: the last requests, figures over time, and events."""
+"""The recent past of a controller, for its dashboard: the last requests, figures over time, and events."""
 
 from __future__ import annotations
 

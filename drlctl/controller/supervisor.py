@@ -1,6 +1,6 @@
 """The controller's logic, without sockets: it reads the reports of the nodes, and chooses the release that they run.
 
-    report --> canary, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
+    report --> canary, recorder, metrics, dashboard --> rollout: the release in use, a candidate, and whose turn it is
 
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
 A release is a numbered set of model versions, policies and settings.  A new one is called the candidate, and takes these steps:
@@ -296,10 +296,10 @@ class Supervisor:
                 self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
     def _count_requests(self, device: ReportingDevice) -> None:
-        """Pass the ended requests of a device's report to the canary, the metrics, the live page and the recorder.
+        """Pass the ended requests of a device's report to the canary, the metrics, the dashboard and the recorder.
 
         A request's origin says how it got its decision: the observation, the policy and the reason.  Requests without one, such as
-        those that came with a decision, count only for the cost metric and the live page.
+        those that came with a decision, count only for the cost metric and the dashboard.
         """
         report = device.report
         origins = report.origins_by_id

@@ -1,4 +1,4 @@
-"""The health of a site: a list of problems, which `drlctl status`, the live page and the metric `drlctl_problems` all show.
+"""The health of a site: a list of problems, which `drlctl status`, the dashboard and the metric `drlctl_problems` all show.
 
 This module finds the problems in one node's report.  `Supervisor.find_problems` adds those that only a controller sees.
 """

@@ -1,4 +1,4 @@
-"""The map of routes for `drlctl status` and the live page, from the reports of devices.
+"""The map of routes for `drlctl status` and the dashboard, from the reports of devices.
 
 A route leads from a device to one edge.  Its state is IN_USE, READY, or the reason why it is not used; SILENT means that the edge is lost.
 A large fleet must fit on a screen.  So `build_route_map` merges all reports about one edge into one, and it groups the devices that have

@@ -196,7 +196,7 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
 
 
 def format_page_address(members: Members) -> str:
-    """The address of the live page, for a browser on another host."""
+    """The address of the dashboard, for a browser on another host."""
     host, port = parse_host_port(members.http)
     host = members.public_hosts[0] if is_wildcard(f"http://{members.http}") else host
     if ":" in host:

@@ -69,7 +69,7 @@ def launch_site(
     """Start a new site whose configuration is the scenario.  The controller is among the result's `processes`.
 
     `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
-    `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
+    `http`: HOST:PORT at which the first device takes requests and shows the dashboard; empty for none.
     `controls`: the URL of a Playground, for that page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
     `profile`: the stage times that emulated tiers follow; None: those of this host.

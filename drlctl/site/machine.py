@@ -70,7 +70,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     servers: tuple[str, ...] | None = None
     """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its home edge first."""
     live_page: str | None = None
-    """Set by `drlctl up`: the address of the controller's live page, which this device shows in place of its own."""
+    """Set by `drlctl up`: the address of the controller's dashboard, which this device shows in place of its own."""
     controls: str | None = None
     """Set by `drlctl up`: the secret URL to which this device forwards the dashboard's controls."""
 

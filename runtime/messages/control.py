@@ -196,7 +196,7 @@ class ControllerReport(Tagged, kw_only=True):
     unconfirmed: dict[Tier, list[str]] = {}
     """The first few machines of each tier that have not confirmed the last removal."""
     page: str = ""
-    """Address of the live page; empty for none."""
+    """Address of the dashboard; empty for none."""
     software: Software = ""
     device_software: dict[str, Software] = {}
     """Device name -> its drlctl version, for the first few devices whose version differs from the controller's."""

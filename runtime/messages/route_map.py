@@ -1,4 +1,4 @@
-"""Messages about routes for the status and the live page: the report of one device, and the map of all devices."""
+"""Messages about routes for the status and the dashboard: the report of one device, and the map of all devices."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The web page of a device, on which a user drops an image to see the model's response.  try.js implements that.
 
-If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's live page with try.js added.
+If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's dashboard with try.js added.
 It then forwards the paths in OF_CONTROLLER to the controller, so that one address serves both.
 """
 
@@ -16,8 +16,8 @@ from urllib.parse import urlsplit
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
-LIVE_PAGE = "drlctl.controller.page"
-"""The package with the files of the live page."""
+LIVE_PAGE = "drlctl.controller.dashboard"
+"""The package with the files of the dashboard."""
 OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
 RESPONSE_S = 5.0
 """Longest silence of the controller.  It sends an event each second."""

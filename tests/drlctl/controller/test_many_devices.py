@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.operations import many_devices
+from drlctl.controller.dashboard.snapshot import SHOWN_DEVICES, take_snapshot
 from drlctl.controller.history import FairLog
 from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.snapshot import SHOWN_DEVICES, take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor

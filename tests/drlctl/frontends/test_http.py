@@ -28,7 +28,7 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
-from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
+from tests.drlctl.controller.test_dashboard import browser  # noqa: F401  # a fixture
 from tests.drlctl.frontends.conftest import device_config, serving_http
 from tests.drlctl.frontends.images import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture

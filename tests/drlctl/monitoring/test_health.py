@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from drlctl.controller.dashboard.snapshot import take_snapshot
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.starts import RESTARTS_S, Starts
 from drlctl.controller.summary import add_devices

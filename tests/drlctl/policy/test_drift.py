@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from drlctl.controller.dashboard.explanation import explain
+from drlctl.controller.dashboard.snapshot import take_snapshot
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.explanation import explain
-from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import SILENT_S, Supervisor
 from drlctl.envs.cost.action_set import build_action_set_costs

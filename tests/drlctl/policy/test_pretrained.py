@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle
+from drlctl.controller.dashboard.explanation import explain
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.explanation import explain
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.policy.device_policy import RunningPolicy

@@ -21,7 +21,7 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import make_general_policy, measure_reference
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.playground import Controls, Playground
-from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
+from tests.drlctl.controller.test_dashboard import browser  # noqa: F401  # a fixture
 from tests.drlctl.processes import page, until, up
 
 LOCAL = PagesConfig(address="127.0.0.1:0")

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from drlctl import Client
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.commands.fit_options import as_settings, load_site_job
-from drlctl.controller.page.training import read_latest_job
+from drlctl.controller.dashboard.training import read_latest_job
 from drlctl.envs.job_config import TAUS, JobConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run

@@ -1,4 +1,4 @@
-"""The explanation of one decision for the live page: the candidate decisions with their predictions, and the outcome.
+"""The explanation of one decision for the dashboard: the candidate decisions with their predictions, and the outcome.
 
 A device reports no predictions, so the controller computes them again from two parts of a request:
     origin    the observation, and the reason why the policy or a rule decided
@@ -17,9 +17,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.controller.dashboard.snapshot import RequestRow, describe_decider, make_row
 from drlctl.controller.decision_text import DecisionText, describe_choice
 from drlctl.controller.history import DecisionBasis, Request
-from drlctl.controller.page.snapshot import RequestRow, describe_decider, make_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.speeds import fit_to_speeds

@@ -1,4 +1,4 @@
-"""Tests of the live page: its data, its protection, and the page itself in a browser."""
+"""Tests of the dashboard: its data, its protection, and the page itself in a browser."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import pack_bundle
+from drlctl.controller.dashboard.explanation import explain
+from drlctl.controller.dashboard.routes import make_page_routes
+from drlctl.controller.dashboard.snapshot import take_snapshot
 from drlctl.controller.history import RECENT_S, History
 from drlctl.controller.metrics import Metrics
-from drlctl.controller.page.explanation import explain
-from drlctl.controller.page.routes import make_page_routes
-from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus

@@ -1,4 +1,4 @@
-"""The addresses of the live page.
+"""The addresses of the dashboard.
 
 /, /page.css, /*.js       the page
 /events                   server-sent events: a Snapshot each second
@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.controller.page.explanation import explain
-from drlctl.controller.page.snapshot import take_snapshot
-from drlctl.controller.page.training import read_latest_job
+from drlctl.controller.dashboard.explanation import explain
+from drlctl.controller.dashboard.snapshot import take_snapshot
+from drlctl.controller.dashboard.training import read_latest_job
 from drlctl.controller.supervisor import Supervisor
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route

@@ -1,4 +1,4 @@
-"""The state of the system as the live page shows it.  `take_snapshot` collects it from the controller's Supervisor."""
+"""The state of the system as the dashboard shows it.  `take_snapshot` collects it from the controller's Supervisor."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.controller.dashboard.training import JobCurves
 from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.history import RECENT_S, Event, Point, Request, compute_point
-from drlctl.controller.page.training import JobCurves
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor

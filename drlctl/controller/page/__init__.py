@@ -1,1 +1,0 @@
-"""The live page of a controller.  It has no build step, and loads nothing from elsewhere."""
