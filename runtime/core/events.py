@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
-from drlctl.runtime.media import images as images
+from drlctl.runtime.media import images
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from drlctl.runtime.errors import RENAMED
+
 OPTION = "option"
 ASSUMED = "assumed"
 

@@ -143,13 +143,13 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
     assert not policy.failure
     assert {ask(CRASH) for _ in range(MAX_FAILED)} == {"no_decision"}
     assert policy.failure == "the policy for tiny fails: KeyError: 'oops'"
-    monkeypatch.setattr(policy_specs, "RESTART_S", 0.0)
+    monkeypatch.setattr(named_policies, "RESTART_S", 0.0)
     assert ask(EXIT) == "no_decision"
     until(lambda: ask(1) == "policy")
     with monkeypatch.context() as patch:
         patch.setattr(policy._named_policy, "_budget_s", 0.01)
         assert [ask(HANG), ask(1)] == ["late_decision"] * 2
-        patch.setattr(policy_specs, "PATIENCE_S", 0.0)
+        patch.setattr(named_policies, "PATIENCE_S", 0.0)
         assert ask(1) == "no_decision"
     assert {ask(1) for _ in range(NUM_RECENT)} == {"policy"}
     assert not policy.failure

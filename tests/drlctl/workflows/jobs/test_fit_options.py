@@ -29,7 +29,7 @@ data = { num_clients = 2, partition = "iid" }
         (("--set=fit.aggregator=median", "--architecture", "gossip"), "fit.aggregator has an effect only with --architecture federated"),
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
         (("--no-canary",), "only with --release"),
-        (("--no-trial",), "are now --canary and --no-canary"),
+        (("--no-trial",), "--no-trial is now --no-canary"),
     ],
 )
 def test_an_option_without_effect_is_refused(run_here: RunHere, tmp_path: Path, options: tuple[str, ...], message: str) -> None:

@@ -189,5 +189,5 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path,
         assert client.describe("second").model == "second"
     assert [prediction.prediction for prediction in predictions] == ["blue"] * 4 + ["red"] * 4
     assert [json.loads(line).get("prediction_type") for line in lines] == [None] + ["blue"] * 4 + ["red"] * 4
-    assert repr(predictions[0]).startswith("<Answer blue 9")
+    assert repr(predictions[0]).startswith("<InferenceResponse blue 9")
     assert not (tmp_path / "site/up/site").exists()
