@@ -1,9 +1,11 @@
-"""Policies of the user's own, which the command line names as `module:Class`, `FILE.py:Class`, `AGENT.zip`, or by an entry point.
+"""Policies of the user's own, which the command line names as `module:Class`, `FILE.py:Class`,
+`AGENT.zip`, or by an entry point.
 
-The class, or a function, gets the same two cost models as those in `HEURISTICS`, and returns an object with `decide(observation)`.
-If it also has `reset(seed)`, that is called before each episode.  If it has `observe(outcome)`, that gets each ended request.
-A function with one parameter maps an observation of the default environment to an action (agents/wrappers/function.py).
-A package names its policies in the entry points `drlctl.policies`.
+The class, or a function, gets the same two cost models as those in `HEURISTICS`, and returns an
+object with `decide(observation)`. If it also has `reset(seed)`, that is called before each episode.
+If it has `observe(outcome)`, that gets each ended request. A function with one parameter maps an
+observation of the default environment to an action (agents/wrappers/function.py). A package names
+its policies in the entry points `drlctl.policies`.
 """
 
 from __future__ import annotations
@@ -28,14 +30,27 @@ AGENT_SUFFIX = ".zip"
 GROUP = "drlctl.policies"
 """Group of the entry points."""
 OwnPolicy = str | Callable[..., Any]
-"""A policy class, a function from observation to action, or the name of a policy as on the command line."""
+"""A policy class, a function from observation to action, or the name of a policy as on the command
+line.
+"""
 
 
 class CheckedPolicy:
-    """A policy whose decisions are checked, because a device replaces an invalid one by its fallback's."""
+    """A policy whose decisions are checked, because a device replaces an invalid one by its
+    fallback's.
+    """
 
-    def __init__(self, name: str, factory: Callable[..., Any] | None, decisions: CostModel, action_set: CostModel) -> None:
-        """Make the policy.  If `factory` is None, it is looked up by `name` and imported now.  Raises InvalidInput."""
+    def __init__(
+        self,
+        name: str,
+        factory: Callable[..., Any] | None,
+        decisions: CostModel,
+        action_set: CostModel,
+    ) -> None:
+        """Make the policy.
+
+        If `factory` is None, it is looked up by `name` and imported now. Raises InvalidInput.
+        """
         self.name = name
         self._decisions = decisions
         factory = factory or find_factory(name)
@@ -48,9 +63,13 @@ class CheckedPolicy:
         except InvalidInput as exc:
             raise InvalidInput(f"{name}: {exc}") from exc
         except Exception as exc:
-            raise InvalidInput(f"{name}(decisions, action set) raised {type(exc).__name__}: {exc}") from exc
+            raise InvalidInput(
+                f"{name}(decisions, action set) raised {type(exc).__name__}: {exc}"
+            ) from exc
         if not callable(getattr(self.inner, "decide", None)):
-            raise InvalidInput(f"{name} must return a policy with `decide`, got {type(self.inner).__name__}")
+            raise InvalidInput(
+                f"{name} must return a policy with `decide`, got {type(self.inner).__name__}"
+            )
 
     def reset(self, seed: int) -> None:
         """Start an episode."""
@@ -58,7 +77,7 @@ class CheckedPolicy:
             self.inner.reset(seed)
 
     def decide(self, observation: Observation) -> Decision:
-        """The policy's decision.  Raises InvalidDecision if it is not among the valid ones."""
+        """The policy's decision. Raises InvalidDecision if it is not among the valid ones."""
         decision: Decision = self.inner.decide(observation)
         self._decisions.find(decision)
         return decision
@@ -75,30 +94,43 @@ def is_function(target: Callable[..., Any]) -> bool:
         return False
     # A module of PyTorch hides its parameters behind `*args`.
     parameters = inspect.signature(getattr(target, "forward", target)).parameters.values()
-    positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    positional = [
+        each
+        for each in parameters
+        if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
+    ]
     return sum(each.default is each.empty for each in positional) == 1
 
 
 def resolve_own(target: OwnPolicy) -> Callable[..., Any]:
-    """The class or function, which is imported if `target` is a name.  Raises InvalidInput."""
+    """The class or function, which is imported if `target` is a name. Raises InvalidInput."""
     if callable(target):
         return target
     import_from_here()
     return find_factory(target)
 
 
-def make_trainings(name: str, targets: Sequence[OwnPolicy], decisions: CostModel, action_set: CostModel) -> list[CheckedPolicy]:
-    """One policy for each training seed.  Raises InvalidInput if there is none, or if two are known to differ in more than the seed."""
+def make_trainings(
+    name: str, targets: Sequence[OwnPolicy], decisions: CostModel, action_set: CostModel
+) -> list[CheckedPolicy]:
+    """One policy for each training seed.
+
+    Raises InvalidInput if there is none, or if two are known to differ in more than the seed.
+    """
     if not targets:
         raise InvalidInput(f"{name} has no policy; give one for each training seed")
-    policies = [CheckedPolicy(name, resolve_own(target), decisions, action_set) for target in targets]
+    policies = [
+        CheckedPolicy(name, resolve_own(target), decisions, action_set) for target in targets
+    ]
 
     first, *others = (getattr(policy.inner, "training_settings", {}) for policy in policies)
-    different = {key for other in others for key in {*first, *other} if first.get(key) != other.get(key)}
+    different = {
+        key for other in others for key in {*first, *other} if first.get(key) != other.get(key)
+    }
     if different:
         raise InvalidInput(
-            f"the training seeds of {name} must have the same settings, but differ in {', '.join(sorted(different))}; give each"
-            " configuration its own name"
+            f"the training seeds of {name} must have the same settings, but differ in"
+            f" {', '.join(sorted(different))}; give each configuration its own name"
         )
     return policies
 
@@ -109,7 +141,8 @@ def list_installed_policies() -> list[str]:
 
 
 def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
-    """The factories among the names that the user gave on the command line, and those of installed packages.
+    """The factories among the names that the user gave on the command line, and those of installed
+    packages.
 
     Raises InvalidInput if one of the user's cannot be imported.
     """
@@ -117,13 +150,25 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
     policies = sorted({name.partition(", ")[0] for name in names})
     if any(":" in name for name in policies):
         import_from_here()
-    # A name with a space is a tuned rule with its constants (agents/heuristics/tuned.py), or a published one with its server.
-    own = {name: find_factory(name) for name in policies if ":" in name or " " in name or name.endswith(AGENT_SUFFIX)}
-    return {name: partial(CheckedPolicy, name, own.get(name)) for name in (*list_installed_policies(), *own)}
+
+    # A name with a space is a tuned rule with its constants (agents/heuristics/tuned.py), or a
+    # published one with its server.
+    own = {
+        name: find_factory(name)
+        for name in policies
+        if ":" in name or " " in name or name.endswith(AGENT_SUFFIX)
+    }
+    return {
+        name: partial(CheckedPolicy, name, own.get(name))
+        for name in (*list_installed_policies(), *own)
+    }
 
 
 def find_heuristic(name: str) -> HeuristicFactory | None:
-    """The factory of a rule that comes with drlctl, also with its tuned constants or its server; None for any other name."""
+    """The factory of a rule that comes with drlctl, also with its tuned constants or its server.
+
+    The result is None for any other name.
+    """
     rule, _, constants = name.partition(" ")
     if rule in TUNED_NAMES and constants:
         return partial(parse_tuned, name)
@@ -133,7 +178,10 @@ def find_heuristic(name: str) -> HeuristicFactory | None:
 
 
 def find_factory(name: str) -> Callable[..., Any]:
-    """The factory of a named rule, an agent, a class of the user or of an installed package.  Raises InvalidInput if there is none."""
+    """The factory of a named rule, an agent, a class of the user or of an installed package.
+
+    Raises InvalidInput if there is none.
+    """
     if rule := find_heuristic(name):
         return rule
     if name.endswith(AGENT_SUFFIX):
@@ -146,4 +194,7 @@ def find_factory(name: str) -> Callable[..., Any]:
     for point in entry_points(group=GROUP, name=name):
         return import_factory(point.value)
     known = [*HEURISTICS, *list_installed_policies()]
-    raise InvalidInput(f"{describe_unknown_name('policy', name, known)}; or name your own as module:Class, FILE.py:Class or AGENT.zip")
+    raise InvalidInput(
+        f"{describe_unknown_name('policy', name, known)}; or name your own as module:Class,"
+        " FILE.py:Class or AGENT.zip"
+    )

@@ -19,11 +19,13 @@ class NoDecision(DrlctlError):
 class Policy(Protocol):
     """Decides one request at a time.
 
-    Decisions come from the cost model that the policy was made with.  They use no tier that the observation marks as unreachable,
-    unless the policy is static.  After `reset(seed)` they depend only on the seed and on what the policy is given.
+    Decisions come from the cost model that the policy was made with. They use no tier that the
+    observation marks as unreachable, unless the policy is static. After `reset(seed)` they depend
+    only on the seed and on what the policy is given.
 
-    A class of your own needs only `decide`.  drlctl constructs it with two CostModels: one of all valid decisions, and one of the
-    action set, the at most 64 decisions among which learned policies choose.
+    A class of your own needs only `decide`. drlctl constructs it with two CostModels: one of all
+    valid decisions, and one of the action set, the at most 64 decisions among which learned
+    policies choose.
     """
 
     @property
@@ -31,10 +33,13 @@ class Policy(Protocol):
         """Its name in reports and on the command line."""
 
     def reset(self, seed: int) -> None:
-        """Start an episode.  Only policies that draw random numbers use the seed."""
+        """Start an episode. Only policies that draw random numbers use the seed."""
 
     def decide(self, observation: Observation) -> Decision:
-        """Partition point, exit, variant and codec of the observed request.  Raises NoDecision when the policy cannot decide."""
+        """Partition point, exit, variant and codec of the observed request.
+
+        Raises NoDecision when the policy cannot decide.
+        """
 
 
 @runtime_checkable
@@ -53,15 +58,23 @@ class TauRule(Protocol):
         """Start an episode."""
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """One of the job's `taus` for the next observation of each of N episodes, [N].  It is used only where a tau is due."""
+        """One of the job's `taus` for the next observation of each of N episodes, [N].
+
+        It is used only where a tau is due.
+        """
 
 
 class BatchPolicy(Policy, Protocol):
-    """A policy without memory that also decides many requests at once, which makes its evaluation in the simulator fast."""
+    """A policy without memory that also decides many requests at once, which makes its evaluation
+    in the simulator fast.
+    """
 
     @property
     def decisions(self) -> tuple[Decision, ...]:
         """The decisions among which it chooses."""
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
-        """Indices [N] into `decisions`, for N observations.  `decide` would make the same decisions."""
+        """Indices [N] into `decisions`, for N observations.
+
+        `decide` would make the same decisions.
+        """

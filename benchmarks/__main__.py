@@ -54,13 +54,18 @@ def find_benchmarks() -> dict[str, Benchmark]:
     """All benchmarks by name, sorted by subject."""
     root = Path(__file__).parent
     modules = [Benchmark(path.parent.name, path.stem, path) for path in root.glob("*/[a-z]*.py")]
-    packages = [Benchmark(path.parents[1].name, path.parent.name, path) for path in root.glob("*/*/__main__.py")]
+    packages = [
+        Benchmark(path.parents[1].name, path.parent.name, path)
+        for path in root.glob("*/*/__main__.py")
+    ]
     return {each.name: each for each in sorted(modules + packages) if each.name not in HELPERS}
 
 
 def main() -> None:
     known = find_benchmarks()
-    listed = [f"  {each.subject:<13}{name:<16}{each.read_summary()}" for name, each in known.items()]
+    listed = [
+        f"  {each.subject:<13}{name:<16}{each.read_summary()}" for name, each in known.items()
+    ]
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
         description=__doc__,

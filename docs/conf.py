@@ -1,4 +1,4 @@
-"""The settings of the documentation site.  `make docs` builds it."""
+"""The settings of the documentation site. `make docs` builds it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ html_show_sourcelink = False
 
 
 def add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
-    """Make the navigation from the sections and links of index.md.  That file has no toctree, because GitHub would show it as code."""
+    """Make the navigation from the sections and links of index.md.
+
+    That file has no toctree, because GitHub would show it as code.
+    """
     if page != "index":
         return
     for section in source[0].split("\n## ")[1:]:

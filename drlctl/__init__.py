@@ -1,14 +1,17 @@
-"""drlctl: a deep-RL controller that decides for each request where and how a neural network runs: on device, edge or cloud.
+"""drlctl: a deep-RL controller that decides for each request where and how a neural network runs:
+on device, edge or cloud.
 
-Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`, and the benchmark's tasks:
+Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and
+`drlctl/OffloadLive-v1`, and the benchmark's tasks:
 
     import drlctl, gymnasium
     env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
 
-The names in `__all__` are the public API (docs/reference/python.md).  All modules below this one may change with any version.
+The names in `__all__` are the public API (docs/reference/python.md). All modules below this one may
+change with any version.
 
-Nodes, the daemon and the command line import this package too, but not Gymnasium, because that takes 0.2 s.  If Gymnasium is not imported
-yet, the environments are therefore registered when it is.
+Nodes, the daemon and the command line import this package too, but not Gymnasium, because that
+takes 0.2 s. If Gymnasium is not imported yet, the environments are therefore registered when it is.
 In the same way, it begins to watch ONNX Runtime's options for `InferenceSession`.
 """
 
@@ -26,7 +29,17 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
     from drlctl.agents.wrappers.function import as_policy
-    from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, sweep, train, up
+    from drlctl.api import (
+        add_model,
+        evaluate,
+        fit,
+        load_policy,
+        load_summary,
+        simulate,
+        sweep,
+        train,
+        up,
+    )
     from drlctl.client.client import AsyncClient, Client
     from drlctl.client.onnx.session import InferenceSession, patch_onnxruntime
     from drlctl.client.responses import DeadlineMissed, InferenceResponse, Overloaded, RequestFailed
@@ -54,7 +67,17 @@ __all__ = [
 _MODULES = {
     "drlctl.agents.policy": ("NoDecision", "Policy"),
     "drlctl.agents.wrappers.function": ("as_policy",),
-    "drlctl.api": ("add_model", "evaluate", "fit", "load_policy", "load_summary", "simulate", "sweep", "train", "up"),
+    "drlctl.api": (
+        "add_model",
+        "evaluate",
+        "fit",
+        "load_policy",
+        "load_summary",
+        "simulate",
+        "sweep",
+        "train",
+        "up",
+    ),
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),
@@ -63,17 +86,26 @@ _MODULES = {
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
-    "drlctl.client.responses": ("InferenceResponse", "DeadlineMissed", "Overloaded", "RequestFailed"),
+    "drlctl.client.responses": (
+        "InferenceResponse",
+        "DeadlineMissed",
+        "Overloaded",
+        "RequestFailed",
+    ),
     "drlctl.client.client": ("AsyncClient", "Client"),
     "drlctl.client.onnx.session": ("InferenceSession", "patch_onnxruntime"),
 }
 """The public names by the module that defines them."""
 
-if os.path.isfile(os.path.join(__path__[0], "runtime")):  # in a zip archive, and in most clones on Windows, the links are text files
+# In a zip archive, and in most clones on Windows, the links are text files.
+if os.path.isfile(os.path.join(__path__[0], "runtime")):
     __path__.append(os.path.dirname(__path__[0]))
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
-"""Without it ONNX Runtime sends telemetry and writes an identifier into the home folder.  It reads the variable when it is imported."""
+"""Without it ONNX Runtime sends telemetry and writes an identifier into the home folder.
+
+It reads the variable when it is imported.
+"""
 
 
 def __getattr__(name: str) -> Any:
@@ -96,8 +128,13 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         self._package = package
         self._call = call
 
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-        """Replace the package's loader by this one.  The hook stays until the import, because a caller may only look for it."""
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> importlib.machinery.ModuleSpec | None:
+        """Replace the package's loader by this one.
+
+        The hook stays until the import, because a caller may only look for it.
+        """
         if name != self._package:
             return None
         sys.meta_path.remove(self)  # or else the search would call this method again
@@ -105,6 +142,7 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
             spec = importlib.util.find_spec(name)
         finally:
             sys.meta_path.insert(0, self)
+
         if spec is not None and spec.loader is not None:
             self._loader = spec.loader
             spec.loader = self

@@ -1,6 +1,7 @@
 """The command line: the commands of drlctl/commands in groups, with their exit codes.
 
-Command modules import at first only what parsing needs.  Each command imports the rest when it runs, so that `--help` is quick.
+Command modules import at first only what parsing needs. Each command imports the rest when it runs,
+so that `--help` is quick.
 """
 
 from __future__ import annotations
@@ -44,12 +45,27 @@ from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.console.exit_codes import report as report_error
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
-EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items())
+EPILOG = "\b\nExit codes:\n" + "\n".join(
+    f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items()
+)
 
 GROUPS = {
     "Start here": (demo, doctor, install),
     "Train": (profile, train, fit),
-    "Deploy": (up, init, serve, join, token, remove, release, rollback, move, status, infer, frigate),
+    "Deploy": (
+        up,
+        init,
+        serve,
+        join,
+        token,
+        remove,
+        release,
+        rollback,
+        move,
+        status,
+        infer,
+        frigate,
+    ),
     "Evaluate": (evaluate, report, study),
     "Models": (models,),
 }
@@ -57,10 +73,10 @@ GROUPS = {
 
 
 class Commands(TyperGroup):
-    """All commands.  An exception that one raises becomes a message and an exit code."""
+    """All commands. An exception that one raises becomes a message and an exit code."""
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command.  `ctx` is typer's context."""
+        """Run the command. `ctx` is typer's context."""
         return _call(partial(super().invoke, ctx))
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
@@ -69,23 +85,42 @@ class Commands(TyperGroup):
         for heading, modules in GROUPS.items():
             named = [(_get_name(module), self.commands[_get_name(module)]) for module in modules]
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), command.get_short_help_str(formatter.width)) for name, command in named])
+                formatter.write_dl(
+                    [
+                        (name.ljust(width), command.get_short_help_str(formatter.width))
+                        for name, command in named
+                    ]
+                )
 
 
-RENAMED_OPTIONS = {"--trial": "--canary", "--no-trial": "--no-canary", "--answer": "--prediction-type"}
+RENAMED_OPTIONS = {
+    "--trial": "--canary",
+    "--no-trial": "--no-canary",
+    "--answer": "--prediction-type",
+}
 """Options of earlier versions, and their successors."""
 
 
 class Command(TyperCommand):
-    """A command that accepts `--site=FOLDER` even if its --site is a flag and the folder is an argument."""
+    """A command that accepts `--site=FOLDER` even if its --site is a flag and the folder is an
+    argument.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the words of the command line.  `ctx` is typer's context."""
+        """Parse the words of the command line. `ctx` is typer's context."""
         for old, new in RENAMED_OPTIONS.items():
             if any(word.partition("=")[0] == old for word in args):
                 ctx.fail(f"{old} is now {new}")
-        if any("--site" in parameter.opts and getattr(parameter, "is_flag", False) for parameter in self.params):
-            args = [part for word in args for part in (word.split("=", 1) if word.startswith("--site=") else [word])]
+
+        if any(
+            "--site" in parameter.opts and getattr(parameter, "is_flag", False)
+            for parameter in self.params
+        ):
+            args = [
+                part
+                for word in args
+                for part in (word.split("=", 1) if word.startswith("--site=") else [word])
+            ]
         return super().parse_args(ctx, args)
 
 
@@ -93,7 +128,8 @@ def _call(command: Callable[[], object]) -> object:
     try:
         with raise_on_signal():
             return command()
-    except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
+    # typer ends quietly if the reader of stdout has gone, as in `| head`.
+    except (typer.Exit, typer.Abort, BrokenPipeError):
         raise
     except (Exception, KeyboardInterrupt, Terminated) as exc:
         if _is_usage(exc):
@@ -106,7 +142,10 @@ def _get_name(module: Any) -> str:
 
 
 def _is_usage(exc: BaseException) -> bool:
-    """Whether this is a usage error, which typer prints itself.  It may come from click or from typer's own copy of click."""
+    """Whether this is a usage error, which typer prints itself.
+
+    It may come from click or from typer's own copy of click.
+    """
     return hasattr(exc, "exit_code") and hasattr(exc, "format_message")
 
 
@@ -138,7 +177,12 @@ def show_version(wanted: bool) -> None:
 
 @app.callback()
 def options(
-    version: Annotated[bool, typer.Option("--version", callback=show_version, is_eager=True, help="Print the version and exit.")] = False,
+    version: Annotated[
+        bool,
+        typer.Option(
+            "--version", callback=show_version, is_eager=True, help="Print the version and exit."
+        ),
+    ] = False,
     allow: Annotated[
         list[str] | None,
         typer.Option(
@@ -159,12 +203,17 @@ def options(
 
 
 def run() -> None:
-    """Run this process's command line.  Those that restart a machine skip the parser, whose imports would delay it by a quarter."""
+    """Run this process's command line.
+
+    Those that restart a machine skip the parser, whose imports would delay it by a quarter.
+    """
     try:
         match sys.argv[1:]:
             case ["init"]:
                 _call(init.command)
-            case ["join", "--folder", folder, *rest] if rest in ([], ["--exit-with-parent"]) and "DRLCTL_TOKEN" not in os.environ:
+            case ["join", "--folder", folder, *rest] if (
+                rest in ([], ["--exit-with-parent"]) and "DRLCTL_TOKEN" not in os.environ
+            ):
                 _call(partial(join.command, folder=Path(folder), exit_with_parent=bool(rest)))
             case _:
                 _parse_and_run()

@@ -30,9 +30,13 @@ SHIFT_PIXELS = 1
 
 
 def perturb(name: PerturbationName, image: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Apply a perturbation.  Raises InvalidTensor unless the image is uint8 [..., H, W]."""
+    """Apply a perturbation. Raises InvalidTensor unless the image is uint8 [..., H, W]."""
     if image.dtype != np.uint8 or image.ndim < 2:
-        raise InvalidTensor(f"perturbations need uint8 images [..., H, W], got {image.dtype}{list(image.shape)}; use 'none'")
+        raise InvalidTensor(
+            f"perturbations need uint8 images [..., H, W], got {image.dtype}{list(image.shape)};"
+            " use 'none'"
+        )
+
     match name:
         case "none":
             return image
@@ -53,39 +57,56 @@ def _round_to_uint8(values: np.ndarray) -> np.ndarray:
 
 
 class InputsConfig(Config, kw_only=True):
-    """Repetition of inputs.  By default every image is drawn independently and uniformly."""
+    """Repetition of inputs. By default every image is drawn independently and uniformly."""
 
     zipf_exponent: Annotated[float, msgspec.Meta(ge=0, le=10)] | None = None
-    """Zipf popularity: the image of rank r is drawn with a probability proportional to r^-exponent. Default: all are equally likely.
+    """Zipf popularity: the image of rank r is drawn with a probability proportional to r^-exponent.
 
-    The ranks are drawn anew for each episode.  Source: Breslau et al., "Web caching and Zipf-like distributions: evidence and
-    implications", INFOCOM 1999, who found exponents of 0.64 to 0.83 in web proxies' traces."""
+    Default: all are equally likely.
+
+    The ranks are drawn anew for each episode. Source: Breslau et al., "Web caching and Zipf-like
+    distributions: evidence and implications", INFOCOM 1999, who found exponents of 0.64 to 0.83 in
+    web proxies' traces.
+    """
     frames_per_image: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
-    """Mean number of consecutive requests with the same image (geometric), like a camera in front of a still scene."""
+    """Mean number of consecutive requests with the same image (geometric), like a camera in front
+    of a still scene.
+    """
     perturbation: PerturbationName = "none"
     """Synthetic perturbation of images, for inputs that are similar but not identical."""
     perturbed_fraction: Fraction = 1.0
     """Share of the requests whose image is perturbed."""
     stream: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
-    """Name of the video stream that the requests are frames of. The frame filter ignores requests without one."""
+    """Name of the video stream that the requests are frames of.
+
+    The frame filter ignores requests without one.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require(len(self.stream) <= MAX_NAME_CHARS, f"stream must have at most {MAX_NAME_CHARS} characters")
+        require(
+            len(self.stream) <= MAX_NAME_CHARS,
+            f"stream must have at most {MAX_NAME_CHARS} characters",
+        )
 
 
 _PERTURBATION_SALT = 14
 
 
-def draw_examples(config: InputsConfig, rng: np.random.Generator, num_requests: int, num_examples: int) -> np.ndarray:
+def draw_examples(
+    config: InputsConfig, rng: np.random.Generator, num_requests: int, num_examples: int
+) -> np.ndarray:
     """Draw the index of each request's image, int64 [R]."""
     if config.zipf_exponent is None:
         examples = rng.integers(num_examples, size=num_requests)
     else:
-        examples = rng.permutation(num_examples)[_draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
+        examples = rng.permutation(num_examples)[
+            _draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)
+        ]
     if config.frames_per_image > 1:
         new = rng.random(num_requests) < 1 / config.frames_per_image
-        # Each request takes the image of the latest request that is `new`, or else that of the first.
+        # Each request takes the image of the latest request that is `new`, or else that of the
+        # first.
         examples = examples[np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))]
     return examples
 
@@ -99,12 +120,23 @@ def draw_perturbed(config: InputsConfig, seed: int, num_requests: int) -> np.nda
 
 
 def perturb_image(config: InputsConfig, seed: int, index: int, image: np.ndarray) -> np.ndarray:
-    """Perturb the image of request `index`.  Raises InvalidTensor unless it is uint8 [..., H, W]."""
-    return perturb(config.perturbation, image, np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]))
+    """Perturb the image of request `index`. Raises InvalidTensor unless it is uint8 [..., H, W]."""
+    return perturb(
+        config.perturbation,
+        image,
+        np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]),
+    )
 
 
-def _draw_zipf_ranks(exponent: float, rng: np.random.Generator, count: int, num_ranks: int) -> np.ndarray:
-    """Draw ranks 0..num_ranks - 1, int64 [count].  The probability of rank r is proportional to (r + 1)^-exponent."""
+def _draw_zipf_ranks(
+    exponent: float, rng: np.random.Generator, count: int, num_ranks: int
+) -> np.ndarray:
+    """Draw ranks 0..num_ranks - 1, int64 [count].
+
+    The probability of rank r is proportional to (r + 1)^-exponent.
+    """
     cumulative = np.cumsum(np.arange(1, num_ranks + 1, dtype=np.float64) ** -exponent)
-    ranks: np.ndarray = np.searchsorted(cumulative, rng.random(count) * cumulative[-1], side="right")
+    ranks: np.ndarray = np.searchsorted(
+        cumulative, rng.random(count) * cumulative[-1], side="right"
+    )
     return np.minimum(ranks, num_ranks - 1)

@@ -7,7 +7,14 @@ from typing import Annotated, Any
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, DEFAULT_AGREEMENT, EXITS, Allowance, name_codec
+from drlctl.runtime.artifacts.losses import (
+    ALL_TECHNIQUES,
+    CONFIDENT_EXITS,
+    DEFAULT_AGREEMENT,
+    EXITS,
+    Allowance,
+    name_codec,
+)
 from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
@@ -29,23 +36,35 @@ RENAMED_KEYS = {
 
 
 class LossyConfig(Config, kw_only=True):
-    """By default, your own model is exact, and the built-in models use their techniques at any time."""
+    """By default, your own model is exact, and the built-in models use their techniques at any
+    time.
+    """
 
     always: tuple[str, ...] = ()
-    """Techniques that the policy may use at any time: variants such as `int8-160`, `exits`, `confident-exits`,
-    codecs such as `webp30` or `fp16-codec`, or `all`."""
+    """Techniques that the policy may use at any time: variants such as `int8-160`, `exits`,
+    `confident-exits`, codecs such as `webp30` or `fp16-codec`, or `all`.
+    """
     under_pressure: tuple[str, ...] | None = None
-    """Techniques for graceful degradation, when nothing better meets the SLO or the budgets. `--degrade` sets it to `["all"]`."""
+    """Techniques for graceful degradation, when nothing better meets the SLO or the budgets.
+
+    `--degrade` sets it to `["all"]`.
+    """
     agreement: Annotated[float, msgspec.Meta(ge=0.5, lt=1)] | None = None
-    """Target share of predictions that equal the full model's, such as 0.99. A classifier then gets cascades that aim at it, and `always`
-    allows nothing below it. Without either list, it allows all techniques at any time."""
+    """Target share of predictions that equal the full model's, such as 0.99.
+
+    A classifier then gets cascades that aim at it, and `always`
+    allows nothing below it. Without either list, it allows all techniques at any time.
+    """
     max_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """Largest share of a device's responses in `goals.period_s` that `under_pressure` may affect."""
+    """Largest share of a device's responses in `goals.period_s` that `under_pressure` may affect.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.max_share < 1 and self.under_pressure is None:
-            raise ValueError("lossy.max_share limits graceful degradation, which is off; also give --degrade")
+            raise ValueError(
+                "lossy.max_share limits graceful degradation, which is off; also give --degrade"
+            )
 
     @property
     def named(self) -> tuple[str, ...]:
@@ -72,8 +91,18 @@ class LossyConfig(Config, kw_only=True):
         )
 
     def check_techniques(self, variants: Iterable[str]) -> None:
-        """Raise InvalidConfig for a name that is neither a technique of drlctl nor one of these variants."""
-        known = {ALL_TECHNIQUES, EXITS, CONFIDENT_EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
+        """Raise InvalidConfig for a name that is neither a technique of drlctl nor one of these
+        variants.
+        """
+        known = {
+            ALL_TECHNIQUES,
+            EXITS,
+            CONFIDENT_EXITS,
+            *FORM_NAMES,
+            *GRAPH_NAMES,
+            *map(name_codec, CODECS),
+            *variants,
+        }
         for name in self.named:
             is_known = name in known or known.issuperset(name.split("+")) or is_for_images(name)
             require(is_known, describe_unknown_name("technique in [lossy]", name, sorted(known)))
@@ -91,7 +120,9 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
 
     Invalid values stay where they are, so that decoding refuses them.
     """
-    tables = {name: dict(table) if isinstance(table, dict) else table for name, table in tables.items()}
+    tables = {
+        name: dict(table) if isinstance(table, dict) else table for name, table in tables.items()
+    }
 
     def take(table: str, key: str, kind: Any, default: Any) -> Any:
         if isinstance(tables.get(table), dict) and isinstance(tables[table].get(key), kind):
@@ -103,7 +134,10 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
 
     inputs = take("workload", "inputs", dict, None)
     if inputs is not None:
-        renamed = {key.replace("frames_per_picture", "frames_per_image"): value for key, value in inputs.items()}
+        renamed = {
+            key.replace("frames_per_picture", "frames_per_image"): value
+            for key, value in inputs.items()
+        }
         tables.setdefault("workload", {})["inputs"] = renamed
 
     lossy: dict[str, Any] = {}

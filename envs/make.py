@@ -15,7 +15,10 @@ AnyProfile = Profile | str | Path | None
 
 
 def resolve(scenario: AnyScenario, profile: AnyProfile) -> ProfiledScenario:
-    """Load a scenario and a profile, and fit them together (envs/pairing.py).  Raises InvalidConfig and InvalidProfile."""
+    """Load a scenario and a profile, and fit them together (envs/pairing.py).
+
+    Raises InvalidConfig and InvalidProfile.
+    """
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     if profile is None:
@@ -36,10 +39,14 @@ def list_shipped_profiles() -> tuple[str, ...]:
 
 
 def load_shipped_profile(model: str) -> Profile:
-    """Load the profile that is installed with drlctl.  Raises InvalidProfile if there is none for this model."""
+    """Load the profile that is installed with drlctl.
+
+    Raises InvalidProfile if there is none for this model.
+    """
     if model not in list_shipped_profiles():
         raise InvalidProfile(
-            f"drlctl has no profile of model {model!r}, only of {', '.join(list_shipped_profiles())}; measure one with"
-            f" `drlctl profile --model {model}` and pass its path"
+            f"drlctl has no profile of model {model!r}, only of"
+            f" {', '.join(list_shipped_profiles())}; measure one with `drlctl profile --model"
+            f" {model}` and pass its path"
         )
     return load_profile(PROFILE_DIR / f"{model}.json")

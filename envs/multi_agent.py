@@ -13,15 +13,22 @@ from drlctl.envs.scenario import Scenario
 
 
 class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
-    """Devices that share servers.  Each acts whenever its dispatcher asks for a decision, so one may act several times in a row.
+    """Devices that share servers.
 
-    Agents are `device`, `device-1` and so on.  Their spaces are those of OffloadEnv, and `infos[agent]["action_mask"]` has the mask.
-    The other entries of an agent's info are those of OffloadEnv, for the agent's last action.
-    An agent's reward is minus the cost of its own requests, plus the reward for a training job.  Together they get OffloadEnv's.
-    All agents terminate together, after the last request.  Before its first request, an agent observes zeros.
+    Each acts whenever its dispatcher asks for a decision, so one may act several times in a row.
+
+    Agents are `device`, `device-1` and so on. Their spaces are those of OffloadEnv, and
+    `infos[agent]["action_mask"]` has the mask. The other entries of an agent's info are those of
+    OffloadEnv, for the agent's last action. An agent's reward is minus the cost of its own
+    requests, plus the reward for a training job. Together they get OffloadEnv's. All agents
+    terminate together, after the last request. Before its first request, an agent observes zeros.
     """
 
-    metadata: dict[str, Any] = {"name": "drlctl_fleet_v1", "render_modes": [], "is_parallelizable": False}  # noqa: RUF012
+    metadata: dict[str, Any] = {
+        "name": "drlctl_fleet_v1",
+        "render_modes": [],
+        "is_parallelizable": False,
+    }  # noqa: RUF012
 
     def __init__(self, env: OffloadEnv, scenario: Scenario) -> None:
         """`env`: a simulated environment of the scenario."""
@@ -39,7 +46,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         return self._env.action_space
 
     def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
-        """Start an episode.  Raises as `OffloadEnv.reset`."""
+        """Start an episode. Raises as `OffloadEnv.reset`."""
         features, _ = self._env.reset(seed=seed, options=options)
         self.agents = list(self.possible_agents)
         self.rewards = dict.fromkeys(self.agents, 0.0)
@@ -55,17 +62,28 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         return self._seen[agent]
 
     def step(self, action: Action | None) -> None:
-        """Decide the request of `agent_selection`, and simulate until any device's next request.  Pass None for a terminated agent."""
-        if action is None or self.terminations[self.agent_selection] or self.truncations[self.agent_selection]:
+        """Decide the request of `agent_selection`, and simulate until any device's next request.
+
+        Pass None for a terminated agent.
+        """
+        if (
+            action is None
+            or self.terminations[self.agent_selection]
+            or self.truncations[self.agent_selection]
+        ):
             self._was_dead_step(action)
             return
+
         self._cumulative_rewards[self.agent_selection] = 0.0
         features, _, terminated, truncated, info = self._env.step(action)
         self._clear_rewards()
         self.infos[self.agent_selection] = self.infos[self.agent_selection] | info
-        self.rewards[self.possible_agents[0]] += info["job_reward"]  # a scenario with a job has one device
+
+        # A scenario with a job has one device.
+        self.rewards[self.possible_agents[0]] += info["job_reward"]
         for request_id, cost in self._env.charges.items():
             self.rewards[self._find_agent(request_id)] -= cost
+
         self._accumulate_rewards()
         if terminated or truncated:
             self.terminations = dict.fromkeys(self.agents, terminated)
@@ -81,7 +99,11 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         assert self._env.observed is not None, "the episode goes on"
         agent = self.agent_selection = self._find_agent(self._env.observed.request_id)
         self._seen[agent] = features
-        mask = {"action_mask": self._env.action_masks().astype(np.int8)} if isinstance(self._env.action_space, spaces.Discrete) else {}
+        mask = (
+            {"action_mask": self._env.action_masks().astype(np.int8)}
+            if isinstance(self._env.action_space, spaces.Discrete)
+            else {}
+        )
         self.infos[agent] = self.infos[agent] | mask
 
     def _find_agent(self, request_id: int) -> str:

@@ -1,7 +1,9 @@
-"""The price of a request: the sum of its quantities (seconds, bytes, joules, ...) times the weights of the objective.
+"""The price of a request: the sum of its quantities (seconds, bytes, joules, ...) times the weights
+of the objective.
 
-This price is also called the cost, and the reward is minus it.  Outcomes, simulators and predictions have the quantities as attributes,
-and only this module applies weights.  To add a term, add a weight to `Objective` and a line to `TERMS`.
+This price is also called the cost, and the reward is minus it. Outcomes, simulators and predictions
+have the quantities as attributes, and only this module applies weights. To add a term, add a weight
+to `Objective` and a line to `TERMS`.
 """
 
 from __future__ import annotations
@@ -31,11 +33,17 @@ class Objective(Config, kw_only=True):
     error: NotNegative = 2.0
     """Cost of a wrong prediction."""
     energy_per_joule: NotNegative = 0.2
-    """Cost of a joule that the device consumes (modelled). With a table of measured energies, of every joule in the table."""
+    """Cost of a joule that the device consumes (modelled).
+
+    With a table of measured energies, of every joule in the table.
+    """
     uplink_per_byte: NotNegative = 0.0
     """Cost of a byte that the device sends."""
     leakage: NotNegative = 0.0
-    """Cost of sending the raw input. Features cost less, by their distance correlation with the input."""
+    """Cost of sending the raw input.
+
+    Features cost less, by their distance correlation with the input.
+    """
     memory_per_byte: NotNegative = 0.0
     """Cost of a byte of peak memory on the tiers that computed."""
     loss_drop: NotNegative = 0.0
@@ -47,15 +55,22 @@ class Objective(Config, kw_only=True):
         super().__post_init__()
         for field in self.__struct_fields__:
             paid = any(term.weight == field for term in (*TERMS.values(), *JOB_TERMS.values()))
-            require(paid, f"objective.{field} has no term, so it would have no effect: add one to TERMS in envs/objective.py")
+            require(
+                paid,
+                f"objective.{field} has no term, so it would have no effect: add one to TERMS in"
+                " envs/objective.py",
+            )
 
 
 class Quantities(Protocol[Value_co]):
-    """The quantities of a request.  Predictions have their expected values."""
+    """The quantities of a request. Predictions have their expected values."""
 
     @property
     def latency_s(self) -> Value_co:
-        """Time from arrival until the client had the response.  A failed request counts at least its deadline, even if rejected at once."""
+        """Time from arrival until the client had the response.
+
+        A failed request counts at least its deadline, even if rejected at once.
+        """
 
     @property
     def miss(self) -> Value_co:
@@ -63,7 +78,8 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def error(self) -> Value_co:
-        """1 if the prediction was wrong or the request failed; in the cost model's estimates, the probability of that.
+        """1 if the prediction was wrong or the request failed; in the cost model's estimates, the
+        probability of that.
 
         A late response is a miss, and it may still be right.
         """
@@ -78,7 +94,9 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def leakage(self) -> Value_co:
-        """1 if the raw input left the device, 0 if nothing did; for intermediate tensors their measured distance correlation with it."""
+        """1 if the raw input left the device, 0 if nothing did; for intermediate tensors their
+        measured distance correlation with it.
+        """
 
     @property
     def memory_bytes(self) -> Value_co:
@@ -90,7 +108,9 @@ class Quantities(Protocol[Value_co]):
 
 
 class JobProgress(NamedTuple):
-    """Progress of the training job between two decisions or in an episode; arrays for several environments."""
+    """Progress of the training job between two decisions or in an episode; arrays for several
+    environments.
+    """
 
     loss_drop: Any
     """First loss minus last loss."""
@@ -102,11 +122,15 @@ class Term(NamedTuple):
     weight: str
     """Name of the field of `Objective`."""
     quantity: str | Callable[[Any], Any]
-    """Name of a quantity, or a function of all quantities that also works on arrays: `lambda request: request.wan_bytes > 0`."""
+    """Name of a quantity, or a function of all quantities that also works on arrays:
+    `lambda request: request.wan_bytes > 0`.
+    """
 
 
 OwnPrice = Callable[[Any], Mapping[str, Any]]
-"""A custom price that replaces the objective's: a function from the `Quantities` of requests, floats or arrays, to the price by term."""
+"""A custom price that replaces the objective's: a function from the `Quantities` of requests,
+floats or arrays, to the price by term.
+"""
 
 TERMS: dict[str, Term] = {
     "latency": Term("latency_per_s", "latency_s"),
@@ -118,34 +142,52 @@ TERMS: dict[str, Term] = {
     "memory": Term("memory_per_byte", "memory_bytes"),
     "wan": Term("wan_per_byte", "wan_bytes"),
 }
-"""Terms of a request, functions of `Quantities`.  Add new ones at the end."""
+"""Terms of a request, functions of `Quantities`. Add new ones at the end."""
 JOB_TERMS: dict[str, Term] = {"loss": Term("loss_drop", lambda job: -job.loss_drop)}
 """Terms of the training job, functions of `JobProgress`."""
 CONSTRAINED = ("miss", "error", "uplink_bytes", "energy_joules")
-"""The quantities that goals can limit.  Environments give their sums in `info["costs"]`, for constrained learning."""
+"""The quantities that goals can limit.
+
+Environments give their sums in `info["costs"]`, for constrained learning.
+"""
 TRAINING_TERM = "training"
 """Name of the job's price in rewards and records."""
 ROUNDING_S = 1e-9
 """Durations up to this one are rounding errors."""
 
 
-def price_terms(objective: Objective, quantities: object, terms: Mapping[str, Term] = TERMS) -> dict[str, Any]:
-    """Price by term, without the terms whose weight is 0.  Values are floats or arrays like the quantities.
+def price_terms(
+    objective: Objective, quantities: object, terms: Mapping[str, Term] = TERMS
+) -> dict[str, Any]:
+    """Price by term, without the terms whose weight is 0.
+
+    Values are floats or arrays like the quantities.
 
     Raises InvalidConfig if `quantities` lacks the quantity of a term with a weight.
     """
-    return {name: weight * _get_quantity(quantities, term) for name, term in terms.items() if (weight := getattr(objective, term.weight))}
+    return {
+        name: weight * _get_quantity(quantities, term)
+        for name, term in terms.items()
+        if (weight := getattr(objective, term.weight))
+    }
 
 
 def price(objective: Objective, quantities: Quantities[Any]) -> Any:
-    """Price of requests: the sum of the terms, with the shape of the quantities.  Raises InvalidConfig like `price_terms`."""
+    """Price of requests: the sum of the terms, with the shape of the quantities.
+
+    Raises InvalidConfig like `price_terms`.
+    """
     return sum_terms(price_terms(objective, quantities), quantities)
 
 
 def price_miss(objective: Objective, deadline_s: float) -> float:
-    """The price of a request without a prediction: a latency of the whole deadline, a miss and an error.  Other terms do not count.
+    """The price of a request without a prediction: a latency of the whole deadline, a miss and an
+    error.
 
-    Callers use it as a unit, for example for the prices of goals, and divide by it.  So it is 1 if all three weights are 0.
+    Other terms do not count.
+
+    Callers use it as a unit, for example for the prices of goals, and divide by it. So it is 1 if
+    all three weights are 0.
     """
     return objective.latency_per_s * deadline_s + objective.miss + objective.error or 1.0
 
@@ -163,8 +205,13 @@ def price_job(objective: Objective, progress: JobProgress) -> Any:
 
 
 def is_linear(objective: Objective) -> bool:
-    """Whether the price is linear in the quantities.  Then `price` also maps the coefficients of quantities to those of the price."""
-    return all(isinstance(term.quantity, str) for term in TERMS.values() if getattr(objective, term.weight))
+    """Whether the price is linear in the quantities.
+
+    Then `price` also maps the coefficients of quantities to those of the price.
+    """
+    return all(
+        isinstance(term.quantity, str) for term in TERMS.values() if getattr(objective, term.weight)
+    )
 
 
 def _get_quantity(quantities: object, term: Term) -> Any:
@@ -177,8 +224,8 @@ def _get_quantity(quantities: object, term: Term) -> Any:
             raise
         kind = type(quantities)
         raise InvalidConfig(
-            f"objective.{term.weight} has a weight, but {kind.__module__}.{kind.__qualname__} has no attribute {exc.name};"
-            " add it there, or set the weight to 0"
+            f"objective.{term.weight} has a weight, but {kind.__module__}.{kind.__qualname__} has"
+            f" no attribute {exc.name}; add it there, or set the weight to 0"
         ) from exc
 
 
@@ -195,11 +242,15 @@ class OutcomeQuantities:
     """Quantities of one request that has ended, live or simulated."""
 
     def __init__(self, outcome: Outcome, wrong: float | None = None) -> None:
-        """`wrong`: probability that the prediction is wrong; None compares it with the label, and counts it as right without one."""
+        """`wrong`: probability that the prediction is wrong; None compares it with the label, and
+        counts it as right without one.
+        """
         self._outcome = outcome
         self._wrong = float(outcome.correct is False) if wrong is None else wrong
         self._failed = outcome.status not in ANSWERED
-        self.latency_s = max(outcome.latency_s, outcome.deadline_s) if self._failed else outcome.latency_s
+        self.latency_s = (
+            max(outcome.latency_s, outcome.deadline_s) if self._failed else outcome.latency_s
+        )
         self.energy_joules = outcome.energy_joules
         self.leakage = outcome.leakage
         self.uplink_bytes, self.wan_bytes = outcome.link_bytes
@@ -217,7 +268,10 @@ class OutcomeQuantities:
 
     @property
     def memory_bytes(self) -> int:
-        """Peak memory of the tiers that computed, encoded or decoded anything for the request; 0 without a decision."""
+        """Peak memory of the tiers that computed, encoded or decoded anything for the request.
+
+        The result is 0 without a decision.
+        """
         if self._outcome.decision is None:
             return 0
         return sum_used_memory_bytes(self._outcome.memory_bytes, self._outcome.breakdown)
@@ -226,7 +280,11 @@ class OutcomeQuantities:
 def sum_used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:
     """The memory of the tiers that computed, encoded or decoded anything for the request, summed."""
     seconds = zip(breakdown.compute_s, breakdown.codec_s, strict=True)
-    return sum(memory for memory, (compute_s, codec_s) in zip(memory_bytes, seconds, strict=True) if compute_s + codec_s > ROUNDING_S)
+    return sum(
+        memory
+        for memory, (compute_s, codec_s) in zip(memory_bytes, seconds, strict=True)
+        if compute_s + codec_s > ROUNDING_S
+    )
 
 
 def compute_cost_terms(objective: Objective, outcome: Outcome) -> dict[str, float]:

@@ -1,9 +1,12 @@
-"""N observations as one array, with a row for each number of `Observation` and a column for each observation.
+"""N observations as one array, with a row for each number of `Observation` and a column for each
+observation.
 
-An `Observation` is what a device knows when it decides one request: the backlogs of device, edge and cloud, the state of the uplink
-(device to edge) and the wan (edge to cloud), and the request's deadline.  Its fields are explained in runtime/messages/telemetry.py.
-`RawState` holds these numbers unscaled, so that the predictor and the feature encoder can compute on a whole batch at once.
-`_list_values` shows the source of each row.  Numbers that only some observations have are in separate arrays, which may be None.
+An `Observation` is what a device knows when it decides one request: the backlogs of device, edge
+and cloud, the state of the uplink (device to edge) and the wan (edge to cloud), and the request's
+deadline. Its fields are explained in runtime/messages/telemetry.py. `RawState` holds these numbers
+unscaled, so that the predictor and the feature encoder can compute on a whole batch at once.
+`_list_values` shows the source of each row. Numbers that only some observations have are in
+separate arrays, which may be None.
 """
 
 from __future__ import annotations
@@ -18,7 +21,18 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
 
-JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
+JOB_ROWS = (
+    "num_rounds",
+    "tau",
+    "num_steps",
+    "since_s",
+    "last_round_s",
+    "loss",
+    "loss_drop",
+    "drift",
+    "outstanding_bytes",
+    "tau_due",
+)
 """Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""
 
 JOB_ROW = {name: index for index, name in enumerate(JOB_ROWS)}
@@ -33,7 +47,9 @@ def make_job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
 FloatArray = npt.NDArray[np.floating[Any]]
 
 OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
-"""Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other devices; own requests so far."""
+"""Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other
+devices; own requests so far.
+"""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
 MAX_SCALE = 1e4
@@ -41,7 +57,9 @@ MAX_SCALE = 1e4
 
 
 class _RawField:
-    """A row of the matrix as an attribute: reading returns a view [N], and assigning writes into the matrix."""
+    """A row of the matrix as an attribute: reading returns a view [N], and assigning writes into
+    the matrix.
+    """
 
     def __set_name__(self, owner: type[RawState], name: str) -> None:
         self._name = name
@@ -56,18 +74,19 @@ class _RawField:
 class RawState:
     """N observations as a float64 matrix [fields, N], with an attribute for each row in RAW_FIELDS.
 
-    `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
-    `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
-    `file_bytes` is float64 [N], the sizes of image files, or None if inputs are tensors.
-    `tensor_bytes` is float64 [N], the sizes of images that came as tensors and not as files, or None if all are 0.
-    `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
-    The edge's cores include its gain from batches.
-    `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
-    `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
-    `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
-    `input_scale` is float64 [N], the sizes of the inputs relative to the typical one; None if all are 1.
-    `max_loss` is float64 [N], the values of `Observation.max_loss`; None if all accept a degraded response.
-    `pressure` is float64 [N], the values of `Observation.pressure`; None if all are 0.
+    `*_reachable` are 1.0 or 0.0. Counts, seconds and bytes are those of `Observation`, without
+    clipping. `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if
+    there is none. `file_bytes` is float64 [N], the sizes of image files, or None if inputs are
+    tensors. `tensor_bytes` is float64 [N], the sizes of images that came as tensors and not as
+    files, or None if all are 0. `machines` is float64 [4, N]: the time factors of edge and device,
+    then their cores, as in NodeView; None for the usual machines. The edge's cores include its gain
+    from batches. `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
+    `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if
+    the device is alone. `prices` is float64 [3, N], the prices that goals add to a miss, a byte and
+    a joule, in multiples of a miss; None without goals. `input_scale` is float64 [N], the sizes of
+    the inputs relative to the typical one; None if all are 1. `max_loss` is float64 [N], the values
+    of `Observation.max_loss`; None if all accept a degraded response. `pressure` is float64 [N],
+    the values of `Observation.pressure`; None if all are 0.
     """
 
     __slots__ = (
@@ -146,7 +165,9 @@ class RawState:
         self.prices = prices
         self.max_loss = max_loss
         self.pressure = pressure
-        self.input_scale = None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
+        self.input_scale = (
+            None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
+        )
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -165,19 +186,37 @@ class RawState:
             file_bytes = np.array([observation.file_bytes], dtype=np.float64)
         else:
             file_bytes = None
+
         limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
         if observation.tensor_bytes:
             tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
         else:
             tensor_bytes = None
+
         # The last number counts own requests, so it is no sign of other devices.
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
         scale = np.array([observation.input_scale]) if observation.input_scale != 1 else None
-        max_loss = np.array([observation.max_loss], float) if observation.max_loss < LossLevel.DEGRADED else None
+        max_loss = (
+            np.array([observation.max_loss], float)
+            if observation.max_loss < LossLevel.DEGRADED
+            else None
+        )
         pressure = np.array([observation.pressure]) if observation.pressure else None
-        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale, max_loss, pressure)
+        return cls(
+            matrix,
+            job,
+            file_bytes,
+            limit,
+            tensor_bytes,
+            contention,
+            machines,
+            prices,
+            scale,
+            max_loss,
+            pressure,
+        )
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -185,13 +224,24 @@ class RawState:
 
         Raises InvalidInput if some of them lack the training job that others have.
         """
-        jobs = [make_job_column(observation.job) for observation in observations if observation.job is not None]
+        jobs = [
+            make_job_column(observation.job)
+            for observation in observations
+            if observation.job is not None
+        ]
         if len(jobs) not in (0, len(observations)):
-            raise InvalidInput(f"all observations or none must have a training job, got {len(jobs)} of {len(observations)}")
+            raise InvalidInput(
+                f"all observations or none must have a training job, got {len(jobs)} of"
+                f" {len(observations)}"
+            )
+
         values, others, machines = zip(*map(_list_values, observations), strict=True)
         matrix = np.array(values, dtype=np.float64).T.copy()
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
-        tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
+        tensor_bytes = np.array(
+            [observation.tensor_bytes for observation in observations], dtype=np.float64
+        )
+
         # File sizes count only if every observation has a size, as a file or as tensors.
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
@@ -215,9 +265,13 @@ class RawState:
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:
-        """Some of the observations: a range of them without a copy, or copies of those with these indices."""
+        """Some of the observations: a range of them without a copy, or copies of those with these
+        indices.
+        """
         arrays = {name: getattr(self, name) for name in self.__slots__}
-        return RawState(**{name: array[..., columns] for name, array in arrays.items() if array is not None})
+        return RawState(
+            **{name: array[..., columns] for name, array in arrays.items() if array is not None}
+        )
 
     @property
     def input_bytes(self) -> FloatArray | None:
@@ -239,12 +293,21 @@ ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 
 
 def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
-    """The observation's columns of `RawState.matrix`, `RawState.contention` and `RawState.machines`."""
+    """The observation's columns of `RawState.matrix`, `RawState.contention` and
+    `RawState.machines`.
+    """
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
     trends = observation.trends
     if not trends.num_requests:  # there are no means yet, so start them from this observation
-        trends = advance_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
+        trends = advance_trends(
+            trends,
+            observation.deadline_s,
+            uplink.rate_bytes_per_s,
+            edge.backlog_s,
+            observation.neighbours_load,
+        )
+
     values = (
         device.backlog_s,
         observation.arrival_rate_per_s,
@@ -277,11 +340,22 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
         observation.neighbours_load,
         *list_trend_rows(trends),
     )
-    contention = *observation.contention, float(observation.num_other_devices), float(observation.trends.num_requests)
+    contention = (
+        *observation.contention,
+        float(observation.num_other_devices),
+        float(observation.trends.num_requests),
+    )
     machines = edge.time_factor, device.time_factor, edge.cores * edge.batch_gain, device.cores
     return values, contention, machines
 
 
 def list_trend_rows(trends: Trends) -> tuple[float, ...]:
     """The fields of `Observation.trends` that are the last rows of RAW_FIELDS, in that order."""
-    return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
+    return (
+        trends.neighbours_load,
+        trends.edge_backlog_s,
+        trends.uplink_spread,
+        trends.uplink_bytes_per_s,
+        trends.gap_s,
+        trends.recent_gap_s,
+    )

@@ -25,13 +25,17 @@ from drlctl.runtime.messages import Decision, Observation, Outcome
 FeatureDict = dict[str, npt.NDArray[Any]]
 
 Action = np.int64 | npt.NDArray[np.int64]
-"""The index of a decision; int64 [2] with the index of a tau if a training job runs beside the requests."""
+"""The index of a decision; int64 [2] with the index of a tau if a training job runs beside the
+requests.
+"""
 
 
 def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
-    """The action space of one request: its decision, and the job's tau if a training job runs beside the requests.
+    """The action space of one request: its decision, and the job's tau if a training job runs
+    beside the requests.
 
-    Stable-Baselines3 saves the space with an agent.  Its attribute `meaning` lets drlctl load that file (agents/wrappers/agent.py).
+    Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
+    file (agents/wrappers/agent.py).
     """
     space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
     if cost_model.job is not None:
@@ -41,7 +45,10 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
 
 
 def check_action(space: spaces.Space[Any], action: object) -> npt.NDArray[np.int64]:
-    """An action, or those of a vector environment, as an array.  Raises InvalidDecision unless it is in the space."""
+    """An action, or those of a vector environment, as an array.
+
+    Raises InvalidDecision unless it is in the space.
+    """
     indices = np.asarray(action)
     if indices.dtype.kind not in "iu" or indices not in space:
         raise InvalidDecision(f"expected an action of integers in {space}, got {action!r}")
@@ -51,7 +58,8 @@ def check_action(space: spaces.Space[Any], action: object) -> npt.NDArray[np.int
 class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     """Offloading of inference requests from a device to an edge server and a cloud server.
 
-    docs/train/mdp.md defines its observations, actions, rewards and episodes.  Action `k` is `env.unwrapped.cost_model.decisions[k]`.
+    docs/train/mdp.md defines its observations, actions, rewards and episodes. Action `k` is
+    `env.unwrapped.cost_model.decisions[k]`.
 
     ## Information
 
@@ -80,16 +88,19 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     ## Several devices
 
-    In the simulator, a step decides the next request of any device (`topology.num_devices`), and the requests of all of them count.
-    Request `k` of device `d` has the id `d * workload.num_requests + k`.
+    In the simulator, a step decides the next request of any device (`topology.num_devices`), and
+    the requests of all of them count. Request `k` of device `d` has the id
+    `d * workload.num_requests + k`.
 
     ## Training job
 
-    With `[job]` in the scenario, the second number of an action is an index into `cost_model.job.taus`.
-    Observations then also have `taus` with shape `(T, G)` and `tau_mask` with shape `(T,)`.
+    With `[job]` in the scenario, the second number of an action is an index into
+    `cost_model.job.taus`. Observations then also have `taus` with shape `(T, G)` and `tau_mask`
+    with shape `(T,)`.
     """
 
-    metadata: dict[str, Any] = {"render_modes": list(RENDER_MODES), "render_fps": 10}  # noqa: RUF012  # gymnasium's own declaration
+    # gymnasium's own declaration.
+    metadata: dict[str, Any] = {"render_modes": list(RENDER_MODES), "render_fps": 10}  # noqa: RUF012
 
     def __init__(
         self,
@@ -102,9 +113,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         view: ViewChoice = None,
         render_mode: str | None = None,
     ) -> None:
-        """`make_sim` describes the options.  Closing the environment closes the system.
+        """`make_sim` describes the options. Closing the environment closes the system.
 
-        `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array` lets `render` return that image.
+        `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array`
+        lets `render` return that image.
         Raises MissingExtra if matplotlib is needed and not installed.
         """
         self.cost_model = cost_model
@@ -125,22 +137,30 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.action_space: spaces.Space[Any] = make_action_space(cost_model, view)
         self._features: Features | None = None
         self._early: SystemStep | None = None
-        """What happened before the first decision.  `reset` has no reward, so it counts in the first step."""
+        """What happened before the first decision.
+
+        `reset` has no reward, so it counts in the first step.
+        """
         self._num_ended = self._num_answered = 0
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
-        """Start an episode.  Without a `seed`, the environment's random generator draws one.
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[FeatureDict, dict[str, Any]]:
+        """Start an episode. Without a `seed`, the environment's random generator draws one.
 
-        Raises SystemFailure if the system does not start, or if the episode ends before any request needs a decision.
+        Raises SystemFailure if the system does not start, or if the episode ends before any request
+        needs a decision.
         """
         super().reset(seed=seed)
         self.observed = None
         step = self._system.reset(seed if seed is not None else int(self.np_random.integers(2**31)))
         if step.observation is None:
             raise SystemFailure(
-                "the episode ended before any request needed a decision, because the device answered or refused all of them, or because"
-                " this host was too busy to decide within topology.decision_budget_s; try again on an idle host"
+                "the episode ended before any request needed a decision, because the device"
+                " answered or refused all of them, or because this host was too busy to decide"
+                " within topology.decision_budget_s; try again on an idle host"
             )
+
         self._num_ended = self._num_answered = 0
         self._rewards.prepaid.clear()
         self._early = step
@@ -153,19 +173,29 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return features, {"request_id": step.observation.request_id}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
-        """Decide the observed request and wait for the next one.  Raises InvalidDecision for an action outside the space."""
+        """Decide the observed request and wait for the next one.
+
+        Raises InvalidDecision for an action outside the space.
+        """
         if self.observed is None or self._features is None:
             raise SystemFailure("no request awaits a decision; call reset first")
         chosen, *tau_row = np.atleast_1d(check_action(self.action_space, action)).tolist()
-        (allowed,) = self._rules.enforce(self._raw, np.array([chosen]), self._features.mask).tolist()
+        (allowed,) = self._rules.enforce(
+            self._raw, np.array([chosen]), self._features.mask
+        ).tolist()
         self.decision = self._decision([allowed, *tau_row], self.observed)
         request_id = self.observed.request_id
         info: dict[str, Any] = {"request_id": request_id, "is_replaced": allowed != chosen}
-        predicted = {request_id: self._rewards.predict_costs(self._raw, np.array([allowed])).item()} if self._shaping else {}
+        predicted = (
+            {request_id: self._rewards.predict_costs(self._raw, np.array([allowed])).item()}
+            if self._shaping
+            else {}
+        )
 
         try:
             step = self._system.execute(self.decision)
-        except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
+        # Truncate, so that training goes on with the next episode.
+        except (SystemFailure, PeerError) as exc:
             step = SystemStep(observation=None, outcomes=())
             info["error"] = str(exc)
         if (early := self._early) is not None:
@@ -182,9 +212,17 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         info |= charged | self._count(step.outcomes) | {"waited_s": float(step.waited_s)}
 
         self._show()
-        observation = self._copy_observation() if step.observation is None else self._encode(step.observation)
+        observation = (
+            self._copy_observation() if step.observation is None else self._encode(step.observation)
+        )
         is_truncated = "error" in info
-        return observation, sum(info["reward_terms"].values()), step.observation is None and not is_truncated, is_truncated, info
+        return (
+            observation,
+            sum(info["reward_terms"].values()),
+            step.observation is None and not is_truncated,
+            is_truncated,
+            info,
+        )
 
     def _count(self, outcomes: tuple[Outcome, ...]) -> dict[str, Any]:
         """Add a step's outcomes to the episode's, and return the counts for its info."""
@@ -195,7 +233,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return {"num_ended": len(outcomes), "num_answered": num_answered, "is_success": attainment}
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
-        """Return the mask of valid actions as sb3-contrib's MaskablePPO expects it: bool [K], or [K + T] with a training job."""
+        """Return the mask of valid actions as sb3-contrib's MaskablePPO expects it: bool [K], or
+        [K + T] with a training job.
+        """
         if self._features is None:
             raise SystemFailure("there is no observation yet; call reset first")
         mask: npt.NDArray[np.bool_] = self._features.mask[0]
@@ -204,7 +244,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return np.concatenate((mask, self._features.tau_mask[0]))
 
     def render(self) -> Any:
-        """With `rgb_array`, return the image [height, width, 3].  With `human`, return None; the window updates at every step."""
+        """With `rgb_array`, return the image [height, width, 3].
+
+        With `human`, return None; the window updates at every step.
+        """
         if self._renderer is None or self._features is None:
             return None
         end = self.cost_model.exit_ends[self.decision.exit] if self.decision is not None else 0
@@ -215,7 +258,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             self.render()
 
     def close(self) -> None:
-        """Close the system.  Further calls do nothing."""
+        """Close the system. Further calls do nothing."""
         self._system.close()
         if self._renderer is not None:
             self._renderer.close()

@@ -1,4 +1,7 @@
-"""Wrappers whose action is only the index of a training job's tau. Every request gets the environment's only decision."""
+"""Wrappers whose action is only the index of a training job's tau.
+
+Every request gets the environment's only decision.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ class OnlyTau(gymnasium.ActionWrapper[Any, Any, Any], gymnasium.utils.RecordCons
         self.action_space = _make_tau_space(env.action_space)
 
     def action(self, action: Any) -> Any:
-        """The pair for the wrapped environment. Raises InvalidDecision for an action outside the space."""
+        """The pair for the wrapped environment.
+
+        Raises InvalidDecision for an action outside the space.
+        """
         return np.array([0, check_action(self.action_space, action)])
 
     def action_masks(self) -> Any:
@@ -40,7 +46,10 @@ class OnlyTauVector(VectorActionWrapper):
         self.action_space = batch_space(self.single_action_space, self.num_envs)
 
     def actions(self, actions: Any) -> Any:
-        """The pairs [N, 2] for the wrapped environment. Raises InvalidDecision for actions outside the space."""
+        """The pairs [N, 2] for the wrapped environment.
+
+        Raises InvalidDecision for actions outside the space.
+        """
         taus = check_action(self.action_space, actions)
         return np.stack([np.zeros_like(taus), taus], axis=1)
 
@@ -50,5 +59,7 @@ class OnlyTauVector(VectorActionWrapper):
 
 
 def _make_tau_space(pairs: spaces.Space[Any]) -> spaces.Discrete[np.int64]:
-    assert isinstance(pairs, spaces.MultiDiscrete), "without a training job there is no tau to decide"
+    assert isinstance(pairs, spaces.MultiDiscrete), (
+        "without a training job there is no tau to decide"
+    )
     return spaces.Discrete(int(pairs.nvec[1]))

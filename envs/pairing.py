@@ -1,12 +1,14 @@
 """Fits any scenario and the profile of any model together, so that both describe the same machines.
 
-The scenario has links, load and objective.  The profile has the model and its times on each tier.  Both can give the speed of a tier:
+The scenario has links, load and objective. The profile has the model and its times on each tier.
+Both can give the speed of a tier:
 
     scenario gives it (`full_model_s` or `slowdown`)    the profile's times are converted to that speed
     scenario does not                                   the tier is as fast as in the profile, and emulated if it was
 
-A profile from a table (runtime/profiling/tables) has the speeds of the machines in the table.  `slowdown` is relative to them, and
-`full_model_s` counts only in a scenario that names the table's model.
+A profile from a table (runtime/profiling/tables) has the speeds of the machines in the table.
+`slowdown` is relative to them, and `full_model_s` counts only in a scenario that names the table's
+model.
 """
 
 from __future__ import annotations
@@ -35,45 +37,64 @@ class ProfiledScenario(NamedTuple):
 
 
 def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
-    """Fit a scenario and a profile together: the scenario gets the profile's model, and both get the same machine speeds.
+    """Fit a scenario and a profile together: the scenario gets the profile's model, and both get
+    the same machine speeds.
 
-    Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training job, and InvalidConfig if the scenario
-    cannot run with this model: a deadline that no decision can meet, or background requests with a variant that the model does not have.
+    Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training
+    job, and InvalidConfig if the scenario cannot run with this model: a deadline that no decision
+    can meet, or background requests with a variant that the model does not have.
     """
     if profile.table:
         chosen = _stretch_to_table(scenario, profile)
     else:
         chosen = stretch_to_model(scenario, profile.model, profile.host_full_model_s)
+
     background = chosen.background
-    may_replace_variant = profile.table or profile.model != scenario.model  # the variant was chosen for another model
+    # The variant was chosen for another model.
+    may_replace_variant = profile.table or profile.model != scenario.model
     if may_replace_variant and background.variant not in profile.variants:
         whole = profile.num_stages
-        on_edge = [name for name, info in profile.variants.items() if info.can_run((0, whole), whole)]
-        chosen = replace(chosen, background=replace(background, variant=min(on_edge or profile.variants)))
+        on_edge = [
+            name for name, info in profile.variants.items() if info.can_run((0, whole), whole)
+        ]
+        chosen = replace(
+            chosen, background=replace(background, variant=min(on_edge or profile.variants))
+        )
     if profile.scenario_digest != chosen.hash_topology():
         chosen, profile = _match_machines(chosen, profile)
+
     _check_measured(chosen, profile)
     _check_deadline(chosen, profile)
     return ProfiledScenario(chosen, profile)
 
 
 def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
-    """The scenario with requests to `model`, which takes `host_full_model_s` on this host without emulation.
+    """The scenario with requests to `model`, which takes `host_full_model_s` on this host without
+    emulation.
 
-    The emulated speeds hold for the scenario's own model.  If this host needs longer for the other model than the scenario's fastest
-    emulated tier, all of the scenario's times are stretched by the same whole factor.
+    The emulated speeds hold for the scenario's own model. If this host needs longer for the other
+    model than the scenario's fastest emulated tier, all of the scenario's times are stretched by
+    the same whole factor.
     """
     if model == scenario.model:
         return scenario
-    fastest_s = min((tier.full_model_s for tier in map(scenario.topology.tier, TIERS) if tier.full_model_s is not None), default=math.inf)
+    fastest_s = min(
+        (
+            tier.full_model_s
+            for tier in map(scenario.topology.tier, TIERS)
+            if tier.full_model_s is not None
+        ),
+        default=math.inf,
+    )
     return scenario.replace_model(model).stretch(max(1, math.ceil(host_full_model_s / fastest_s)))
 
 
 def _stretch_to_table(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with requests to a model that is only a table.
 
-    A scenario for another model keeps its links, and its tiers get the speeds of the table.  Its times are stretched by the ratio of the
-    devices' speeds, so that a deadline stays as hard as it was for a device on its own.
+    A scenario for another model keeps its links, and its tiers get the speeds of the table. Its
+    times are stretched by the ratio of the devices' speeds, so that a deadline stays as hard as it
+    was for a device on its own.
     """
     if profile.model == scenario.model:
         return scenario
@@ -86,14 +107,21 @@ def _stretch_to_table(scenario: Scenario, profile: Profile) -> Scenario:
 
 
 def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
-    """A line that reports by how much the times of `chosen` are stretched relative to `scenario`; empty if they are not."""
+    """A line that reports by how much the times of `chosen` are stretched relative to `scenario`.
+
+    The result is empty if they are not.
+    """
     factor = chosen.workload.deadline_s / scenario.workload.deadline_s
     if factor == 1:
         return []
+
     load = chosen.workload
     return [
-        f"{chosen.model!r} is slower than the model that scenario {scenario.name!r} is written for, so its times are stretched by"
-        f" {factor:g}: deadline {load.deadline_s:g} s, {load.rate_per_s:.3g} requests/s, {load.burst_rate_per_s:.3g} in bursts"
+        (
+            f"{chosen.model!r} is slower than the model that scenario {scenario.name!r} is written"
+            f" for, so its times are stretched by {factor:g}: deadline {load.deadline_s:g} s,"
+            f" {load.rate_per_s:.3g} requests/s, {load.burst_rate_per_s:.3g} in bursts"
+        )
     ]
 
 
@@ -101,27 +129,32 @@ def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
 
 
 def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
-    """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the profile's."""
+    """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the
+    profile's.
+    """
     topology = scenario.topology
     if not profile.machines:
         raise InvalidProfile(
-            f"the profile was measured for scenario {profile.scenario!r}, and does not contain the speeds of its machines because it is"
-            f" of an earlier version; {_suggest_remedy(scenario, profile)}"
+            f"the profile was measured for scenario {profile.scenario!r}, and does not contain the"
+            " speeds of its machines because it is of an earlier version;"
+            f" {_suggest_remedy(scenario, profile)}"
         )
+
     for link in ("uplink", "wan"):
         is_unused = profile.table and link == "wan" and not _uses_cloud(profile)
         if getattr(topology, link).emulated or is_unused:
             continue
         if profile.table:
             raise InvalidConfig(
-                f"scenario {scenario.name!r} uses the real {link}, but {profile.model!r} is only a table; give the link a rate:"
-                f" [topology.{link}] with delay_s and rate"
+                f"scenario {scenario.name!r} uses the real {link}, but {profile.model!r} is only a"
+                f" table; give the link a rate: [topology.{link}] with delay_s and rate"
             )
         if link not in profile.real_links:
             raise InvalidProfile(
-                f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the profile was measured;"
-                f" {_suggest_remedy(scenario, profile)}"
+                f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the"
+                f" profile was measured; {_suggest_remedy(scenario, profile)}"
             )
+
     tiers = dict[str, TierConfig]()
     factors = dict[str, float]()
     machines = dict(profile.machines)
@@ -130,12 +163,18 @@ def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
         machine = profile.machines[tier]
         wanted_s = _find_full_model_s(config, tier, scenario, profile)
         if wanted_s is None:
-            tiers[tier] = replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
+            tiers[tier] = (
+                replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
+            )
         elif wanted_s != machine.full_model_s:
             factors[tier] = wanted_s / machine.full_model_s
             machines[tier] = Machine(full_model_s=wanted_s, emulated=True)
+
     if "device" in factors and profile.job is not None:
-        profile = replace(profile, job=replace(profile.job, step_s=factors["device"] * profile.job.step_s))
+        profile = replace(
+            profile, job=replace(profile.job, step_s=factors["device"] * profile.job.step_s)
+        )
+
     common = replace(topology, **tiers)
     if factors:
         profile = replace(profile.scale_times(factors), machines=machines)
@@ -144,19 +183,27 @@ def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
 
 def _uses_cloud(profile: Profile) -> bool:
     """Whether any stage was measured in the cloud."""
-    return any(info.stage_s.get("cloud") or "cloud" in info.runs for info in profile.variants.values())
+    return any(
+        info.stage_s.get("cloud") or "cloud" in info.runs for info in profile.variants.values()
+    )
 
 
-def _find_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, profile: Profile) -> float | None:
-    """Seconds of the full fp32 model at the speed that the scenario gives the tier; None if it gives none."""
+def _find_full_model_s(
+    config: TierConfig, tier: Tier, scenario: Scenario, profile: Profile
+) -> float | None:
+    """Seconds of the full fp32 model at the speed that the scenario gives the tier.
+
+    The result is None if it gives none.
+    """
     if not config.emulated:
         return None
     if profile.table:
         return config.full_model_s or profile.machines[tier].full_model_s * config.slowdown
     if config.full_model_s is None and profile.host_full_model_s == 0:
         raise InvalidProfile(
-            f"topology.{tier}.slowdown of scenario {scenario.name!r} is relative to this host, on which the profile was not measured;"
-            f" set topology.{tier}.full_model_s, or {_suggest_remedy(scenario, profile)}"
+            f"topology.{tier}.slowdown of scenario {scenario.name!r} is relative to this host, on"
+            f" which the profile was not measured; set topology.{tier}.full_model_s, or"
+            f" {_suggest_remedy(scenario, profile)}"
         )
     return config.compute_full_model_s(profile.host_full_model_s)
 
@@ -166,7 +213,10 @@ def _find_full_model_s(config: TierConfig, tier: Tier, scenario: Scenario, profi
 
 def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
     if profile.table:
-        return f"{profile.table} does not have it, and `drlctl profile` can measure only a model with a network"
+        return (
+            f"{profile.table} does not have it, and `drlctl profile` can measure only a model with"
+            " a network"
+        )
     if profile.of_running_nodes:
         return "measure again with `drlctl profile --site`"
     file = scenario.name if scenario.name in list_shipped_scenarios() else f"{scenario.name}.toml"
@@ -174,54 +224,87 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
 
 
 def _check_measured(scenario: Scenario, profile: Profile) -> None:
-    """Raise InvalidProfile for a codec or cascade that was not profiled, and InvalidConfig for an unknown background variant."""
+    """Raise InvalidProfile for a codec or cascade that was not profiled, and InvalidConfig for an
+    unknown background variant.
+    """
     for variant, info in profile.variants.items():
-        wanted = scenario.techniques.codecs + (scenario.techniques.image_codecs if profile.takes_images else ())
+        wanted = scenario.techniques.codecs + (
+            scenario.techniques.image_codecs if profile.takes_images else ()
+        )
         missing = [codec for codec in wanted if codec not in ("identity", *info.codecs)]
         if missing:
             raise InvalidProfile(
-                f"scenario {scenario.name!r} allows the codec {missing[0]!r}, which was not profiled on {variant!r};"
-                f" {_suggest_remedy(scenario, profile)}, or remove the codec"
+                f"scenario {scenario.name!r} allows the codec {missing[0]!r}, which was not"
+                f" profiled on {variant!r}; {_suggest_remedy(scenario, profile)}, or remove the"
+                " codec"
             )
+
     has_lossy_steps = len(profile.variants) > 1 or len(profile.exit_ends) > 1
-    if scenario.lossy.agreement and profile.classes and has_lossy_steps and not any(info.checks for info in profile.variants.values()):
+    if (
+        scenario.lossy.agreement
+        and profile.classes
+        and has_lossy_steps
+        and not any(info.checks for info in profile.variants.values())
+    ):
         raise InvalidProfile(
-            f"scenario {scenario.name!r} has lossy.agreement, but the profile cannot calibrate a cascade;"
-            f" {_suggest_remedy(scenario, profile)}, or remove that setting"
+            f"scenario {scenario.name!r} has lossy.agreement, but the profile cannot calibrate a"
+            f" cascade; {_suggest_remedy(scenario, profile)}, or remove that setting"
         )
+
     background = scenario.background
     if background.variant not in profile.variants:
         raise InvalidConfig(
-            f"background.variant of scenario {scenario.name!r} is {background.variant!r}, but the profile of {profile.model!r} has only"
-            f" {', '.join(sorted(profile.variants))}; set it to one of them"
+            f"background.variant of scenario {scenario.name!r} is {background.variant!r}, but the"
+            f" profile of {profile.model!r} has only {', '.join(sorted(profile.variants))}; set it"
+            " to one of them"
         )
+
     whole = profile.num_stages
-    if max(background.rate_per_s, background.burst_rate_per_s) > 0 and not profile.variants[background.variant].can_run((0, whole), whole):
+    if max(background.rate_per_s, background.burst_rate_per_s) > 0 and not profile.variants[
+        background.variant
+    ].can_run((0, whole), whole):
         raise InvalidConfig(
-            f"scenario {scenario.name!r} has [background] requests to the edge, but {profile.table} has no times of the whole model there;"
-            " set their rates to 0"
+            f"scenario {scenario.name!r} has [background] requests to the edge, but {profile.table}"
+            " has no times of the whole model there; set their rates to 0"
         )
 
 
 def _check_deadline(scenario: Scenario, profile: Profile) -> None:
-    """Raise InvalidConfig if no decision meets the deadline with idle nodes and links at their median rates."""
+    """Raise InvalidConfig if no decision meets the deadline with idle nodes and links at their
+    median rates.
+    """
     valid = list_allowed_decisions(profile, scenario)
-    # First try the decisions that compute on one tier.  They are few, and mostly enough.
-    whole = {(exit, cuts) for exit, end in enumerate(profile.exit_ends) for cuts in ((end, end), (0, end), (0, 0))}
+    # First try the decisions that compute on one tier. They are few, and mostly enough.
+    whole = {
+        (exit, cuts)
+        for exit, end in enumerate(profile.exit_ends)
+        for cuts in ((end, end), (0, end), (0, 0))
+    }
     deadline_s = scenario.workload.deadline_s
     try:
         fastest_s = _predict_fastest_s(
-            build_cost_model(profile, scenario, [each for each in valid if (each.exit, each.cuts) in whole] or valid), scenario
+            build_cost_model(
+                profile,
+                scenario,
+                [each for each in valid if (each.exit, each.cuts) in whole] or valid,
+            ),
+            scenario,
         )
     except InvalidDecision as exc:
-        raise InvalidProfile(f"scenario {scenario.name!r}: {exc}; {_suggest_remedy(scenario, profile)}") from exc
+        raise InvalidProfile(
+            f"scenario {scenario.name!r}: {exc}; {_suggest_remedy(scenario, profile)}"
+        ) from exc
+
     if fastest_s > deadline_s:
-        fastest_s = min(fastest_s, _predict_fastest_s(build_cost_model(profile, scenario, valid), scenario))
+        fastest_s = min(
+            fastest_s, _predict_fastest_s(build_cost_model(profile, scenario, valid), scenario)
+        )
     if fastest_s > deadline_s:
         raise InvalidConfig(
-            f"no decision can meet the deadline of scenario {scenario.name!r}, {deadline_s:g} s: with {profile.model!r} the fastest one"
-            f" takes {fastest_s:.3g} s on idle nodes; raise workload.deadline_s, give the scenario faster machines or links, or use a"
-            " smaller model or variant"
+            f"no decision can meet the deadline of scenario {scenario.name!r}, {deadline_s:g} s:"
+            f" with {profile.model!r} the fastest one takes {fastest_s:.3g} s on idle nodes; raise"
+            " workload.deadline_s, give the scenario faster machines or links, or use a smaller"
+            " model or variant"
         )
 
 
@@ -232,6 +315,8 @@ def _predict_fastest_s(cost_model: CostModel, scenario: Scenario) -> float:
     idle.deadline_s = cost_model.deadline_s
     idle.uplink_rate_bytes_per_s = compute_median_rate(topology.uplink, cost_model.uplink, "uplink")
     idle.wan_rate_bytes_per_s = compute_median_rate(topology.wan, cost_model.wan, "wan")
-    idle.uplink_delay_s = topology.uplink.delay_s if topology.uplink.emulated else cost_model.uplink.delay_s
+    idle.uplink_delay_s = (
+        topology.uplink.delay_s if topology.uplink.emulated else cost_model.uplink.delay_s
+    )
     idle.wan_delay_s = topology.wan.delay_s if topology.wan.emulated else cost_model.wan.delay_s
     return float(Predictor(cost_model).predict(idle).latency_s.min())

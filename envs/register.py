@@ -1,4 +1,6 @@
-"""Registration of the Gymnasium environments, by entry points that are imported when an environment is made."""
+"""Registration of the Gymnasium environments, by entry points that are imported when an environment
+is made.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +14,28 @@ FACTORIES = "drlctl.workflows.environments"
 
 
 def register_envs() -> None:
-    """Register the ids for `gymnasium.make` and `gymnasium.make_vec`.  Further calls change nothing."""
+    """Register the ids for `gymnasium.make` and `gymnasium.make_vec`.
+
+    Further calls change nothing.
+    """
     if SIM_ID in gymnasium.registry:
         return
-    gymnasium.register(SIM_ID, entry_point=f"{FACTORIES}:make_sim", vector_entry_point=f"{FACTORIES}:make_sim_vec")
+    gymnasium.register(
+        SIM_ID, entry_point=f"{FACTORIES}:make_sim", vector_entry_point=f"{FACTORIES}:make_sim_vec"
+    )
     gymnasium.register(LIVE_ID, entry_point=f"{FACTORIES}:make_live", nondeterministic=True)
 
     for task in TASKS.values():
         named = {"task_id": task.id}
-        gymnasium.register(task.id, f"{FACTORIES}:make_task", vector_entry_point=f"{FACTORIES}:make_task_vec", kwargs=named)
-        gymnasium.register(task.live_id, f"{FACTORIES}:make_task", kwargs=named | {"live": True}, nondeterministic=True)
+        gymnasium.register(
+            task.id,
+            f"{FACTORIES}:make_task",
+            vector_entry_point=f"{FACTORIES}:make_task_vec",
+            kwargs=named,
+        )
+        gymnasium.register(
+            task.live_id,
+            f"{FACTORIES}:make_task",
+            kwargs=named | {"live": True},
+            nondeterministic=True,
+        )

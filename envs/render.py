@@ -1,4 +1,6 @@
-"""A small image of an environment: nodes with their queues, links with their rates, and the last decision."""
+"""A small image of an environment: nodes with their queues, links with their rates, and the last
+decision.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,10 @@ IDLE = "#e4e7eb"
 
 
 class Renderer:
-    """Draws one frame after the other, in a window or into an array.  Raises MissingExtra without matplotlib."""
+    """Draws one frame after the other, in a window or into an array.
+
+    Raises MissingExtra without matplotlib.
+    """
 
     def __init__(self, mode: str) -> None:
         try:
@@ -45,11 +50,16 @@ class Renderer:
             self._canvas = FigureCanvasAgg(self.figure)
 
     def draw(
-        self, observation: Observation | None, decision: Decision | None, end: int, outcomes: tuple[Outcome, ...]
+        self,
+        observation: Observation | None,
+        decision: Decision | None,
+        end: int,
+        outcomes: tuple[Outcome, ...],
     ) -> npt.NDArray[np.uint8] | None:
         """Draw a frame, and return it as [height, width, 3] unless there is a window.
 
-        `decision` is the last one, which computes the stages up to `end`; `outcomes` are the requests that ended since.
+        `decision` is the last one, which computes the stages up to `end`; `outcomes` are the
+        requests that ended since.
         """
         self.figure.clear()
         axes = self.figure.add_axes((0.0, 0.0, 1.0, 1.0))
@@ -58,20 +68,29 @@ class Renderer:
         stages = _split_stages(decision, end)
         for index, tier in enumerate(TIERS):
             _draw_node(axes, 0.3 + 2.2 * index, tier, observation, index, stages[index])
+
         for index in range(2):
             _draw_link(axes, 1.7 + 2.2 * index, observation, index)
         if observation:
-            waiting = f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left"
+            waiting = (
+                f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left"
+            )
         else:
             waiting = "end of the episode"
+
         axes.text(0.3, 2.15, waiting, color=INK, fontsize=9)
-        ended = ", ".join(f"{outcome.status} after {outcome.latency_s * 1e3:.0f} ms" for outcome in outcomes[:3])
-        last = f"last decision: {decision.label() if decision else 'none'}" + (f"; ended: {ended}" if ended else "")
+        ended = ", ".join(
+            f"{outcome.status} after {outcome.latency_s * 1e3:.0f} ms" for outcome in outcomes[:3]
+        )
+        last = f"last decision: {decision.label() if decision else 'none'}" + (
+            f"; ended: {ended}" if ended else ""
+        )
         axes.text(0.3, 0.15, last, color=INK, fontsize=9)
         if self._canvas is None:
             self.figure.canvas.draw_idle()
             self.figure.canvas.flush_events()
             return None
+
         self._canvas.draw()
         return np.asarray(self._canvas.buffer_rgba())[:, :, :3].copy()
 
@@ -91,28 +110,70 @@ def _split_stages(decision: Decision | None, end: int) -> tuple[tuple[int, int],
     return (0, first), (first, second), (second, max(second, end))
 
 
-def _draw_node(axes: Axes, left: float, tier: str, observation: Observation | None, index: int, stages: tuple[int, int]) -> None:
-    """A box with the tier's name, the stages that it computes for the last decision, and a bar for its backlog."""
+def _draw_node(
+    axes: Axes,
+    left: float,
+    tier: str,
+    observation: Observation | None,
+    index: int,
+    stages: tuple[int, int],
+) -> None:
+    """A box with the tier's name, the stages that it computes for the last decision, and a bar for
+    its backlog.
+    """
     from matplotlib.patches import Rectangle
 
     node = observation.nodes[index] if observation is not None else None
     computes = stages[1] > stages[0]
     reachable = node is None or node.reachable
     axes.add_patch(
-        Rectangle((left, 0.6), 1.4, 1.3, facecolor="white", edgecolor=BUSY if computes else SOFT, linewidth=2.5 if computes else 1)
+        Rectangle(
+            (left, 0.6),
+            1.4,
+            1.3,
+            facecolor="white",
+            edgecolor=BUSY if computes else SOFT,
+            linewidth=2.5 if computes else 1,
+        )
     )
-    axes.text(left + 0.1, 1.62, tier if reachable else f"{tier}: no prediction", color=INK, fontsize=10)
-    axes.text(left + 0.1, 1.3, f"stages {stages[0]}-{stages[1]}" if computes else "", color=BUSY, fontsize=8)
+    axes.text(
+        left + 0.1, 1.62, tier if reachable else f"{tier}: no prediction", color=INK, fontsize=10
+    )
+    axes.text(
+        left + 0.1,
+        1.3,
+        f"stages {stages[0]}-{stages[1]}" if computes else "",
+        color=BUSY,
+        fontsize=8,
+    )
     backlog_s = node.backlog_s if node is not None else 0.0
     axes.add_patch(Rectangle((left + 0.1, 0.75), 1.2, 0.15, facecolor=IDLE))
-    axes.add_patch(Rectangle((left + 0.1, 0.75), 1.2 * min(1.0, backlog_s / LONGEST_S), 0.15, facecolor=BUSY))
+    axes.add_patch(
+        Rectangle((left + 0.1, 0.75), 1.2 * min(1.0, backlog_s / LONGEST_S), 0.15, facecolor=BUSY)
+    )
     axes.text(left + 0.1, 0.98, f"queue {backlog_s * 1e3:.0f} ms", color=SOFT, fontsize=8)
 
 
 def _draw_link(axes: Axes, left: float, observation: Observation | None, index: int) -> None:
     """An arrow with the link's rate and its outstanding bytes."""
-    axes.annotate("", (left + 0.8, 1.25), (left, 1.25), arrowprops={"arrowstyle": "->", "color": SOFT})
+    axes.annotate(
+        "", (left + 0.8, 1.25), (left, 1.25), arrowprops={"arrowstyle": "->", "color": SOFT}
+    )
     if observation is not None:
         link = observation.links[index]
-        axes.text(left + 0.4, 1.35, f"{link.rate_bytes_per_s / 1e6:.2g} MB/s", color=SOFT, fontsize=8, ha="center")
-        axes.text(left + 0.4, 1.05, f"{link.outstanding_bytes / 1e3:.0f} kB", color=SOFT, fontsize=8, ha="center")
+        axes.text(
+            left + 0.4,
+            1.35,
+            f"{link.rate_bytes_per_s / 1e6:.2g} MB/s",
+            color=SOFT,
+            fontsize=8,
+            ha="center",
+        )
+        axes.text(
+            left + 0.4,
+            1.05,
+            f"{link.outstanding_bytes / 1e3:.0f} kB",
+            color=SOFT,
+            fontsize=8,
+            ha="center",
+        )

@@ -1,17 +1,21 @@
 """The rewards of an environment: what it charges for each request, and when.
 
-A step decides one request, but that request ends several steps later.  Reward shaping moves its cost to its decision:
+A step decides one request, but that request ends several steps later. Reward shaping moves its cost
+to its decision:
 
     shaped reward = reward + phi(next state) - phi(state)        phi = -(expected cost of the unfinished requests)
 
-So a decision pays its predicted cost at once, and the end of the request corrects that.  phi is 0 before and after an episode, so the
-return does not change.  `Rewards` does that for a single environment, and `Prepayments` for a vector of them.
+So a decision pays its predicted cost at once, and the end of the request corrects that. phi is 0
+before and after an episode, so the return does not change. `Rewards` does that for a single
+environment, and `Prepayments` for a vector of them.
 
-Unlike the source, phi(next state) is not discounted.  A request would otherwise count less the more steps it takes to end.
+Unlike the source, phi(next state) is not discounted. A request would otherwise count less the more
+steps it takes to end.
 Source: after Ng, Harada, Russell, "Policy invariance under reward transformations", ICML 1999.
 
-A live agent that is too slow would profit: the fallback decides for it, or the workload pauses while the queues drain.
-Dropping the affected requests would free the machines as well.  So each of them costs a further miss, and a pause earns no job reward.
+A live agent that is too slow would profit: the fallback decides for it, or the workload pauses
+while the queues drain. Dropping the affected requests would free the machines as well. So each of
+them costs a further miss, and a pause earns no job reward.
 """
 
 from __future__ import annotations
@@ -45,27 +49,46 @@ from drlctl.runtime.messages import Outcome
 class Rewards:
     """Prices the requests of one episode after another."""
 
-    def __init__(self, cost_model: CostModel, own_price: OwnPrice | None, *, expected_error: bool) -> None:
+    def __init__(
+        self, cost_model: CostModel, own_price: OwnPrice | None, *, expected_error: bool
+    ) -> None:
         self._predictor = Predictor(cost_model)
         self._price: OwnPrice = own_price or partial(price_terms, cost_model.objective)
-        miss_terms = self._price(OutcomeQuantities(Outcome(request_id=0, status="overload", deadline_s=cost_model.deadline_s)))
+        miss_terms = self._price(
+            OutcomeQuantities(
+                Outcome(request_id=0, status="overload", deadline_s=cost_model.deadline_s)
+            )
+        )
         self._miss_cost = float(sum(miss_terms.values()))
         self._terms = dict.fromkeys(miss_terms if own_price else TERMS, 0.0)
-        paths = zip(cost_model.exit_path_decision, cost_model.exit_path_exit, cost_model.expected_error, strict=True)
-        self._errors = {(cost_model.decisions[owner], exit): error for owner, exit, error in paths if expected_error}
+        paths = zip(
+            cost_model.exit_path_decision,
+            cost_model.exit_path_exit,
+            cost_model.expected_error,
+            strict=True,
+        )
+        self._errors = {
+            (cost_model.decisions[owner], exit): error
+            for owner, exit, error in paths
+            if expected_error
+        }
         self._first_step_errors = cost_model.first_step_errors if expected_error else {}
         self.prepaid: dict[int, float] = {}
         """What each decided or ended request of the episode has paid in advance."""
 
     def predict_costs(self, raw: RawState, actions: NDArray[np.int64]) -> FloatArray:
-        """The expected costs [N] of the actions [N] of N requests, with the time that these have already waited."""
+        """The expected costs [N] of the actions [N] of N requests, with the time that these have
+        already waited.
+        """
         expected = self._predictor.compute_quantities(self._predictor.run_exit_paths(raw))
         expected = expected._replace(latency_s=expected.latency_s + raw.waited_s)
         path_costs = sum_terms(self._price(expected), expected)
         costs: FloatArray = (self._predictor.cost_model.mixture[actions] * path_costs.T).sum(axis=1)
         return costs
 
-    def charge(self, predicted: dict[int, float], step: SystemStep) -> tuple[dict[int, float], dict[str, Any]]:
+    def charge(
+        self, predicted: dict[int, float], step: SystemStep
+    ) -> tuple[dict[int, float], dict[str, Any]]:
         """What each request pays in a step, and the entries of the step's info about its reward.
 
         `predicted`: what requests pay in advance, by their ids.
@@ -74,11 +97,19 @@ class Rewards:
         predicted = {key: cost for key, cost in predicted.items() if key not in self.prepaid}
         self.prepaid |= predicted
         charges = defaultdict(float, predicted)
-        terms = defaultdict(float, self._terms, shaping=-sum(predicted.values()), slow_agent=-self._miss_cost * step.num_late)
+        terms = defaultdict(
+            float,
+            self._terms,
+            shaping=-sum(predicted.values()),
+            slow_agent=-self._miss_cost * step.num_late,
+        )
 
         ended = list(map(self._measure, step.outcomes))
         for outcome, quantities in zip(step.outcomes, ended, strict=True):
-            for name, cost in {**self._price(quantities), "shaping": -self.prepaid.setdefault(outcome.request_id, 0.0)}.items():
+            for name, cost in {
+                **self._price(quantities),
+                "shaping": -self.prepaid.setdefault(outcome.request_id, 0.0),
+            }.items():
                 terms[name] -= cost
                 charges[outcome.request_id] += cost
 
@@ -89,18 +120,26 @@ class Rewards:
 
         return dict(charges), {
             "reward_terms": {name: float(reward) for name, reward in terms.items()},
-            "costs": {name: float(sum(getattr(each, name) for each in ended)) for name in CONSTRAINED},
+            "costs": {
+                name: float(sum(getattr(each, name) for each in ended)) for name in CONSTRAINED
+            },
             "loss_drop": float(step.loss_drop),
             "job_reward": float(terms.get(TRAINING_TERM, 0.0)),
         }
 
     def _measure(self, outcome: Outcome) -> OutcomeQuantities:
-        """A reused response, and that of a backup which is no action, always counts with its measured error."""
+        """A reused response, and that of a backup which is no action, always counts with its
+        measured error.
+        """
         if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
             return OutcomeQuantities(outcome)
         if outcome.losses.endswith(CASCADE):
-            return OutcomeQuantities(outcome, self._first_step_errors.get(outcome.decision.to_candidate()))
-        return OutcomeQuantities(outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit)))
+            return OutcomeQuantities(
+                outcome, self._first_step_errors.get(outcome.decision.to_candidate())
+            )
+        return OutcomeQuantities(
+            outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit))
+        )
 
 
 class Prepayments:
@@ -113,12 +152,15 @@ class Prepayments:
         self._has_ended = np.zeros((num_envs, num_requests), np.bool_)
 
     def add(self, request_ids: NDArray[np.int64], costs: FloatArray) -> None:
-        """Charge one request of each episode, unless it has ended without a decision.  Both arrays are [N]."""
+        """Charge one request of each episode, unless it has ended without a decision.
+
+        Both arrays are [N].
+        """
         places = np.arange(len(costs)), request_ids
         self._paid[places] = np.where(self._has_ended[places], 0.0, costs)
         self.total = self.total + self._paid[places]
 
     def refund(self, envs: NDArray[np.int64], request_ids: NDArray[np.int64]) -> None:
-        """These n requests have ended, and pay their real cost instead.  Both arrays are [n]."""
+        """These n requests have ended, and pay their real cost instead. Both arrays are [n]."""
         self._has_ended[envs, request_ids] = True
         self.total = self.total - np.bincount(envs, self._paid[envs, request_ids], len(self.total))

@@ -12,11 +12,23 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from drlctl.envs.job_config import JobConfig, check_beside
-from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig, refuse_renamed_keys, translate_renamed_keys
+from drlctl.envs.lossy import (
+    DEFAULT_CODECS,
+    LossyConfig,
+    refuse_renamed_keys,
+    translate_renamed_keys,
+)
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Allowance
-from drlctl.runtime.config.parsing import Config, FilePath, decode_config, load_toml, locate_files, parse_setting
+from drlctl.runtime.config.parsing import (
+    Config,
+    FilePath,
+    decode_config,
+    load_toml,
+    locate_files,
+    parse_setting,
+)
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
@@ -43,14 +55,25 @@ NO_TECHNIQUES = Techniques()
 
 
 class TrainingConfig(Config, kw_only=True):
-    """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
+    """The length of the agent's training, its number of parallel environments, and the settings of
+    its algorithm.
+    """
 
     timesteps: AtLeastOne | None = None
-    """Steps of `drlctl train`. Default: 200,000, or 1,000,000 with a [job] in the compiled simulator."""
+    """Steps of `drlctl train`.
+
+    Default: 200,000, or 1,000,000 with a [job] in the compiled simulator.
+    """
     num_envs: AtLeastOne | None = None
-    """Simulated environments that are stepped together during training. Default: 128, or 64 for fewer than 150,000 steps."""
+    """Simulated environments that are stepped together during training.
+
+    Default: 128, or 64 for fewer than 150,000 steps.
+    """
     varied_share: Fraction = 0.5
-    """Domain randomisation: share of training episodes with varied bandwidth, delay, loss and load. With 0, any other link is drift."""
+    """Domain randomisation: share of training episodes with varied bandwidth, delay, loss and load.
+
+    With 0, any other link is drift.
+    """
     settings: dict[str, Any] = {}
     """Hyperparameter overrides, such as `learning_rate`. An unknown name lists all."""
 
@@ -63,18 +86,30 @@ class EvaluationConfig(Config, kw_only=True):
     num_requests: AtLeastOne = 200
     """Requests in an episode."""
     keep_awake: bool | None = None
-    """Whether idle-priority processes keep the CPUs busy during measurements. Default: only on a virtual machine."""
+    """Whether idle-priority processes keep the CPUs busy during measurements.
+
+    Default: only on a virtual machine.
+    """
     max_repeats: Count = 6
-    """Most episodes that may be repeated because of steal time. 0 also disables the repetition of a disturbed profile."""
+    """Most episodes that may be repeated because of steal time. 0 also disables the repetition of a
+    disturbed profile.
+    """
 
 
 QueueFactors = tuple[NotNegative, NotNegative, NotNegative]
 """Factors of the queue price for device, uplink and edge (agents/heuristics/queue_price.py)."""
 USUAL_QUEUE_FACTORS: QueueFactors = (1.3, 0.25, 3.0)
-"""Factors without tuning.  They were fitted together with the constants in envs/cost/delay_price.py."""
-LoadFactors = tuple[NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative]
-"""Of the extended queue price: the misses that it pays for a deadline's time on device, uplink and edge; the same three for each
-request in flight; and the weight of a predicted miss, which is neutral at 1."""
+"""Factors without tuning.
+
+They were fitted together with the constants in envs/cost/delay_price.py.
+"""
+LoadFactors = tuple[
+    NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative
+]
+"""Of the extended queue price: the misses that it pays for a deadline's time on device, uplink and
+edge; the same three for each request in flight; and the weight of a predicted miss, which is
+neutral at 1.
+"""
 
 
 class FleetFactors(Config):
@@ -83,29 +118,38 @@ class FleetFactors(Config):
     edge: NotNegative = 10.0
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
     wan: NotNegative = 10.0
-    """Factor on the time by which a request delays the jobs of other devices on the link from the edge to the cloud."""
+    """Factor on the time by which a request delays the jobs of other devices on the link from the
+    edge to the cloud.
+    """
     cloud: NotNegative = 15.0
     """Factor on the time by which a request delays the jobs of other devices in the cloud."""
     margin: NotNegative = 0.06
-    """An offloaded request pays for the risk of a miss if it is expected to end within about this share of its deadline."""
+    """An offloaded request pays for the risk of a miss if it is expected to end within about this
+    share of its deadline.
+    """
     first_margin: NotNegative = 0.0
-    """Extra margin for about the first ten requests of a device, because no price has risen yet if all devices start together.
-    It grows with the request rate of the other devices."""
+    """Extra margin for about the first ten requests of a device, because no price has risen yet if
+    all devices start together. It grows with the request rate of the other devices.
+    """
 
 
 class SiteConfig(Config, kw_only=True):
-    """Services of the machines of a site.  Simulators and environments have none."""
+    """Services of the machines of a site. Simulators and environments have none."""
 
     discovery: bool = False
-    """Whether edges announce themselves by mDNS, so that devices find them at new addresses without the controller.
-    Both need the extra `mdns`."""
+    """Whether edges announce themselves by mDNS, so that devices find them at new addresses without
+    the controller. Both need the extra `mdns`.
+    """
     traces_url: Annotated[str, msgspec.Meta(pattern=r"^(https?://.+)?$")] = ""
-    """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP), like http://127.0.0.1:4318.
-    Devices need the extra `otel`. Default: no traces."""
+    """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP), like
+    http://127.0.0.1:4318. Devices need the extra `otel`. Default: no traces.
+    """
     max_traces_per_s: AtLeastOne = 5
     """Maximum traces per second and device: failed requests first, then the slowest."""
     max_drift: Annotated[float, msgspec.Meta(gt=1, le=1e9)] = 2.0
-    """Ratio of measured to expected times at which the queue-price heuristic takes over from a trained policy; 1e9 for never."""
+    """Ratio of measured to expected times at which the queue-price heuristic takes over from a
+    trained policy; 1e9 for never.
+    """
 
 
 class Scenario(Config, kw_only=True):
@@ -116,14 +160,24 @@ class Scenario(Config, kw_only=True):
     description: str = ""
     """One sentence for reports."""
     model: str = "digits-cnn"
-    """Model that the requests use. The scenario's times hold for it; `--model` stretches them for a slower one."""
+    """Model that the requests use.
+
+    The scenario's times hold for it; `--model` stretches them for a slower one.
+    """
     profile: FilePath = ""
-    """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it. Default: any that fits the model."""
+    """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it.
+
+    Default: any that fits the model.
+    """
     other_models: tuple[str, ...] = ()
     """Further models that the same nodes serve."""
     codecs: tuple[str, ...] = DEFAULT_CODECS
-    """Codecs that a decision may choose for the links, if `[lossy]` allows them or they are lossless. Images can be avif, jpeg or webp
-    with a quality of 1 to 100, and `webp30/2` also halves both sides. A site replaces the default by jpeg75 and webp30."""
+    """Codecs that a decision may choose for the links, if `[lossy]` allows them or they are
+    lossless.
+
+    Images can be avif, jpeg or webp with a quality of 1 to 100, and `webp30/2` also halves both
+    sides. A site replaces the default by jpeg75 and webp30.
+    """
     topology: Topology = Topology()
     """Machines, links and energy model."""
     workload: WorkloadConfig = WorkloadConfig()
@@ -137,11 +191,20 @@ class Scenario(Config, kw_only=True):
     objective: Objective = Objective()
     """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None
-    """Factors of the queue price for device, uplink and edge. If absent, `drlctl evaluate` finds them in the simulator."""
+    """Factors of the queue price for device, uplink and edge.
+
+    If absent, `drlctl evaluate` finds them in the simulator.
+    """
     fleet_factors: FleetFactors | None = None
-    """Factors of the queue price for devices that share servers. They are tuned with `queue_factors`, unless either is set."""
+    """Factors of the queue price for devices that share servers.
+
+    They are tuned with `queue_factors`, unless either is set.
+    """
     load_factors: LoadFactors | None = None
-    """Seven constants that make the queue price the extended rule. They are tuned with `queue_factors`, and kept if they save cost."""
+    """Seven constants that make the queue price the extended rule.
+
+    They are tuned with `queue_factors`, and kept if they save cost.
+    """
     fit: FitJob = FitJob()
     """Training job of `drlctl fit`. There are as many devices as the job has clients."""
     job: JobConfig | None = None
@@ -157,19 +220,24 @@ class Scenario(Config, kw_only=True):
         super().__post_init__()
         if len(set(self.codecs)) != len(self.codecs):
             raise ValueError(f"codecs must have no name twice, got {list(self.codecs)}")
+
         for name in self.codecs:
             find_codec(name)
         if self.job is not None:
             check_beside(self.job, self.fit)
             if self.topology.num_devices > 1:
                 raise ValueError(
-                    f"a scenario with [job] has one device with requests, got topology.num_devices = {self.topology.num_devices};"
-                    " set it to 1, or remove [job]"
+                    "a scenario with [job] has one device with requests, got topology.num_devices"
+                    f" = {self.topology.num_devices}; set it to 1, or remove [job]"
                 )
-            if self.topology.has_named_nodes or self.topology.cloud_uplink or self.topology.routing not in ("price", "home"):
+            if (
+                self.topology.has_named_nodes
+                or self.topology.cloud_uplink
+                or self.topology.routing not in ("price", "home")
+            ):
                 raise ValueError(
-                    "a scenario with [job] has the usual machines and no choice of routes; remove topology.devices, edges,"
-                    " cloud_uplink and routing"
+                    "a scenario with [job] has the usual machines and no choice of routes; remove"
+                    " topology.devices, edges, cloud_uplink and routing"
                 )
 
     def check_usual_nodes(self, work: str) -> None:
@@ -177,8 +245,8 @@ class Scenario(Config, kw_only=True):
         if self.topology.has_named_nodes:
             names = ", ".join((*self.topology.devices, *self.topology.edges))
             raise InvalidConfig(
-                f"{work} needs the usual machines of the tiers, but scenario {self.name!r} names {names};"
-                " use one without [topology.devices] and [topology.edges]"
+                f"{work} needs the usual machines of the tiers, but scenario {self.name!r} names"
+                f" {names}; use one without [topology.devices] and [topology.edges]"
             )
 
     @property
@@ -188,10 +256,17 @@ class Scenario(Config, kw_only=True):
 
     @property
     def techniques(self) -> Techniques:
-        """The options of its decisions. They include confidence-based exits only if [lossy] names them."""
-        for_tensors = (name for name in self.codecs if name != "identity" and not is_for_images(name))
+        """The options of its decisions.
+
+        They include confidence-based exits only if [lossy] names them.
+        """
+        for_tensors = (
+            name for name in self.codecs if name != "identity" and not is_for_images(name)
+        )
         for_images = tuple(filter(is_for_images, self.codecs))
-        return Techniques(("identity", *for_tensors), for_images, early_exit=CONFIDENT_EXITS in self.lossy.named)
+        return Techniques(
+            ("identity", *for_tensors), for_images, early_exit=CONFIDENT_EXITS in self.lossy.named
+        )
 
     @property
     def device_goals(self) -> DeviceGoals:
@@ -201,20 +276,37 @@ class Scenario(Config, kw_only=True):
 
     @property
     def episode_goals(self) -> DeviceGoals:
-        """The goals of an episode.  An episode that is shorter than the goals' period gets a proportional share of the budgets."""
+        """The goals of an episode.
+
+        An episode that is shorter than the goals' period gets a proportional share of the budgets.
+        """
         goals = self.device_goals
-        share = min(self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s, 1.0)
-        budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
+        share = min(
+            self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s,
+            1.0,
+        )
+        budgets = {
+            name: share * limit
+            for name in ("traffic_bytes", "energy_joules")
+            if (limit := getattr(goals, name))
+        }
         return replace(goals, period_s=share * goals.period_s, **budgets)
 
     @property
     def episode_limits(self) -> RequestLimits:
         """The limits of a device during an episode."""
-        return RequestLimits(max_similarity=self.workload.max_similarity, allowance=self.allowance, goals=self.episode_goals)
+        return RequestLimits(
+            max_similarity=self.workload.max_similarity,
+            allowance=self.allowance,
+            goals=self.episode_goals,
+        )
 
     @property
     def num_devices(self) -> int:
-        """Number of device nodes.  With [job] there is one for each client of the job, and the first receives the requests."""
+        """Number of device nodes.
+
+        With [job] there is one for each client of the job, and the first receives the requests.
+        """
         if self.job is None:
             return self.topology.num_devices
         return self.fit.data.num_clients
@@ -225,8 +317,13 @@ class Scenario(Config, kw_only=True):
         return self.topology.num_devices * self.workload.num_requests
 
     def scale_episodes(self, num_episodes: int) -> int:
-        """Scale a number of episodes for one device to this scenario.  A rule of thumb: divide by the root of the number of devices."""
-        return max(min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices)))
+        """Scale a number of episodes for one device to this scenario.
+
+        A rule of thumb: divide by the root of the number of devices.
+        """
+        return max(
+            min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices))
+        )
 
     @property
     def trains_its_model(self) -> bool:
@@ -244,16 +341,20 @@ class Scenario(Config, kw_only=True):
         return replace(self, model=model, other_models=others)
 
     def stretch(self, factor: float) -> Scenario:
-        """The same scenario for a model that takes `factor` times as long on every tier whose speed is given.
+        """The same scenario for a model that takes `factor` times as long on every tier whose speed
+        is given.
 
-        Periods and deadlines get longer by this factor; rates, and costs per second and per joule, get smaller.  Links stay as they are.
+        Periods and deadlines get longer by this factor; rates, and costs per second and per joule,
+        get smaller. Links stay as they are.
         """
         if factor == 1:
             return self
         topology = self.topology
         tiers = {tier: topology.tier(tier) for tier in TIERS}
         slower = {
-            name: replace(tier, full_model_s=tier.full_model_s * factor) for name, tier in tiers.items() if tier.full_model_s is not None
+            name: replace(tier, full_model_s=tier.full_model_s * factor)
+            for name, tier in tiers.items()
+            if tier.full_model_s is not None
         }
         load: dict[str, Any] = {
             name: replace(
@@ -268,9 +369,14 @@ class Scenario(Config, kw_only=True):
         limits_s = {"deadline_s": self.workload.deadline_s * factor}
         if self.workload.soft_slo:
             limits_s["timeout_s"] = self.workload.timeout_s * factor
+
         load["workload"] = replace(load["workload"], **limits_s)
         weights = self.objective
-        objective = replace(weights, latency_per_s=weights.latency_per_s / factor, energy_per_joule=weights.energy_per_joule / factor)
+        objective = replace(
+            weights,
+            latency_per_s=weights.latency_per_s / factor,
+            energy_per_joule=weights.energy_per_joule / factor,
+        )
         return replace(self, topology=replace(topology, **slower), objective=objective, **load)
 
     def replace_fit(self, job: FitJob) -> Scenario:
@@ -280,7 +386,8 @@ class Scenario(Config, kw_only=True):
     def hash_topology(self) -> str:
         """SHA-256 of the settings that a measurement depends on: model, topology and codecs.
 
-        Settings of caches, filters and further edges do not count, because profiles are measured without them.
+        Settings of caches, filters and further edges do not count, because profiles are measured
+        without them.
         """
         if self.techniques.codecs != NO_TECHNIQUES.codecs:
             codecs = [self.techniques.codecs]
@@ -288,41 +395,59 @@ class Scenario(Config, kw_only=True):
             codecs = []
         if self.techniques.image_codecs != NO_TECHNIQUES.image_codecs:
             codecs.append(self.techniques.image_codecs)
+
         topology = msgspec.to_builtins(self.topology, order="deterministic")
         for tier in TIERS:  # a profile has the costs of one request alone
             for name in UNPROFILED_TIER_KEYS:
                 del topology[tier][name]
-            topology[tier]["max_waiting"] = min(topology[tier]["max_waiting"], 256)  # no measurement reaches higher limits
+            # No measurement reaches higher limits.
+            topology[tier]["max_waiting"] = min(topology[tier]["max_waiting"], 256)
+
         topology["max_in_flight"] = min(topology["max_in_flight"], 32)
         for name in UNPROFILED_KEYS:
             del topology[name]
+
         for link in ("uplink", "wan"):
             del topology[link]["loss"]
             for rate in (topology[link]["rate"], topology[link]["down_rate"]):
                 if "path" in rate:
-                    rate["path"] = Path(rate["path"]).name  # the digest must not depend on the folder
+                    # The digest must not depend on the folder.
+                    rate["path"] = Path(rate["path"]).name
                     del rate["from_start"]
+
         data = msgspec.json.encode([self.model, topology, *codecs])
         return hashlib.sha256(data).hexdigest()
 
 
-def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settings: Sequence[str] | None = None) -> Scenario:
-    """Load a built-in scenario by name, or a TOML file by path.  Paths in the file are relative to its folder.
+def load_scenario(
+    name_or_path: str | Path, allow: Iterable[str] = (), *, settings: Sequence[str] | None = None
+) -> Scenario:
+    """Load a built-in scenario by name, or a TOML file by path.
 
-    With `extends = "congested"`, a file needs only the keys that differ from this built-in scenario.  `settings` then change further keys,
-    as in `override_settings`.
+    Paths in the file are relative to its folder.
 
-    A file may come from somebody else.  So it can use only files in its own folder, and those that `allow` or
-    the environment variable DRLCTL_ALLOW names.
+    With `extends = "congested"`, a file needs only the keys that differ from this built-in
+    scenario. `settings` then change further keys, as in `override_settings`.
+
+    A file may come from somebody else. So it can use only files in its own folder, and those that
+    `allow` or the environment variable DRLCTL_ALLOW names.
 
     Raises InvalidConfig with the wrong key and the allowed values, NotAllowed for other files.
     """
     text = str(name_or_path)
     if text in list_shipped_scenarios():
-        return override_settings(decode_scenario(_load_tables(SCENARIO_DIR / f"{text}.toml"), f"scenario {text}"), settings)
+        return override_settings(
+            decode_scenario(_load_tables(SCENARIO_DIR / f"{text}.toml"), f"scenario {text}"),
+            settings,
+        )
+
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
-        raise InvalidConfig(f"{describe_unknown_name('scenario', text, list_shipped_scenarios())}; or give the path of a .toml file")
+        raise InvalidConfig(
+            f"{describe_unknown_name('scenario', text, list_shipped_scenarios())}; or give the path"
+            " of a .toml file"
+        )
+
     allowed = list_allowed_names(allow)
     scenario = read_scenario(path)
     check_files(scenario, allowed, path)
@@ -330,9 +455,12 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
-    """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.  The last change of a key counts.
+    """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.
 
-    Settings come from the user, so they may name any file.  Paths are relative to the current folder.
+    The last change of a key counts.
+
+    Settings come from the user, so they may name any file. Paths are relative to the current
+    folder.
     Raises InvalidConfig with the wrong key and the allowed values.
     """
     if not settings:
@@ -341,18 +469,21 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
     for key in ("devices", "edges"):
         if tables["topology"][key]:  # their number follows from them
             del tables["topology"][f"num_{key}"]
+
     for setting in settings:
         tables = merge_tables(tables, parse_setting(setting))
-    return locate_files(decode_scenario(tables, f"scenario {scenario.name} with the given options"), Path.cwd())
+    return locate_files(
+        decode_scenario(tables, f"scenario {scenario.name} with the given options"), Path.cwd()
+    )
 
 
 def read_scenario(path: Path) -> Scenario:
-    """Read a scenario that drlctl itself has written.  Raises InvalidConfig."""
+    """Read a scenario that drlctl itself has written. Raises InvalidConfig."""
     return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
 
 
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
-    """The scenario in the tables of a file.  Raises InvalidConfig."""
+    """The scenario in the tables of a file. Raises InvalidConfig."""
     refuse_renamed_keys(tables, origin)
     return decode_config(tables, Scenario, origin)
 
@@ -362,22 +493,35 @@ def _load_tables(path: Path) -> dict[str, Any]:
 
 
 def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
-    """All tables of a scenario.  With `extends`, the given ones change those of a shipped scenario.  Raises InvalidConfig."""
+    """All tables of a scenario.
+
+    With `extends`, the given ones change those of a shipped scenario. Raises InvalidConfig.
+    """
     tables = dict(tables)
     base = tables.pop("extends", None)
     if base is None:
         return tables
     if base not in list_shipped_scenarios():
-        raise InvalidConfig(f"{origin}: extends: {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}")
+        raise InvalidConfig(
+            f"{origin}: extends:"
+            f" {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}"
+        )
     return merge_tables(_load_tables(SCENARIO_DIR / f"{base}.toml"), tables)
 
 
 def merge_tables(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """The base with all values of `changes`.  Tables are merged, unless they are of another `kind`."""
+    """The base with all values of `changes`.
+
+    Tables are merged, unless they are of another `kind`.
+    """
     merged = dict(base)
     for key, value in changes.items():
         before = base.get(key)
-        if isinstance(before, dict) and isinstance(value, dict) and value.get("kind") in {None, before.get("kind")}:
+        if (
+            isinstance(before, dict)
+            and isinstance(value, dict)
+            and value.get("kind") in {None, before.get("kind")}
+        ):
             merged[key] = merge_tables(before, value)
         else:
             merged[key] = value

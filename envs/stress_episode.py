@@ -1,4 +1,6 @@
-"""A scripted episode for any scenario: calm, a load spike, a shrinking link, an outage, and the recovery."""
+"""A scripted episode for any scenario: calm, a load spike, a shrinking link, an outage, and the
+recovery.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +36,21 @@ PHASES = (
 )
 
 
-def write_stress_episode(scenario: Scenario, usual_bytes_per_s: float, seed: int, folder: Path) -> Scenario:
-    """Write traces of arrivals and uplink into `folder`, and return the scenario that replays them.  Raises OSError.
+def write_stress_episode(
+    scenario: Scenario, usual_bytes_per_s: float, seed: int, folder: Path
+) -> Scenario:
+    """Write traces of arrivals and uplink into `folder`, and return the scenario that replays them.
 
-    The phases last as long as the scenario's requests take at its calm and burst rates.  Within a phase, arrivals are Poisson.
+    Raises OSError.
+
+    The phases last as long as the scenario's requests take at its calm and burst rates. Within a
+    phase, arrivals are Poisson.
     """
     load = scenario.workload
     lengths = np.array([phase.length for phase in PHASES])
-    rates_per_s = np.array([load.burst_rate_per_s if phase.is_burst else load.rate_per_s for phase in PHASES])
+    rates_per_s = np.array(
+        [load.burst_rate_per_s if phase.is_burst else load.rate_per_s for phase in PHASES]
+    )
     lengths_s = lengths * load.num_requests / (lengths @ rates_per_s)
     bounds_s = np.cumsum([0, *lengths_s])
     expected_counts = np.cumsum([0, *(lengths_s * rates_per_s)])
@@ -50,8 +59,15 @@ def write_stress_episode(scenario: Scenario, usual_bytes_per_s: float, seed: int
 
     arrivals = folder.resolve() / "arrivals-stress.csv"
     write_atomically(arrivals, "\n".join(map(str, [0, *arrivals_s])).encode())
-    mean_per_s = load.num_requests / arrivals_s[-1]  # a replay scales its gaps to the workload's rate
-    workload = replace(load, arrivals=str(arrivals), arrivals_from_start=True, rate_per_s=mean_per_s, burst_rate_per_s=mean_per_s)
+    # A replay scales its gaps to the workload's rate.
+    mean_per_s = load.num_requests / arrivals_s[-1]
+    workload = replace(
+        load,
+        arrivals=str(arrivals),
+        arrivals_from_start=True,
+        rate_per_s=mean_per_s,
+        burst_rate_per_s=mean_per_s,
+    )
 
     link = arrivals.with_name("link-stress.jsonl")
     mbps = [8e-6 * usual_bytes_per_s * phase.bandwidth for phase in (*PHASES, PHASES[-1])]

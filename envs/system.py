@@ -1,4 +1,6 @@
-"""The interface between an environment and the system that executes its decisions, live or simulated."""
+"""The interface between an environment and the system that executes its decisions, live or
+simulated.
+"""
 
 from __future__ import annotations
 
@@ -10,39 +12,51 @@ import msgspec
 from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
 PREPARE_S = 0.5
-"""Time between the order to start an episode and its time zero.  It is longer than the probes of the links take."""
+"""Time between the order to start an episode and its time zero.
+
+It is longer than the probes of the links take.
+"""
 
 
 class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a decision: the next request, and the outcomes since the last decision."""
 
     observation: Observation | None
-    """The next request that needs a decision; None after the last request of the episode has ended."""
+    """The next request that needs a decision; None after the last request of the episode has ended.
+    """
     outcomes: tuple[Outcome, ...]
     """Requests that ended since the last step, in the order in which they ended."""
     loss_drop: float = 0.0
-    """Decrease of the training job's loss since the last step.  An episode's values sum to its first loss minus its last."""
+    """Decrease of the training job's loss since the last step.
+
+    An episode's values sum to its first loss minus its last.
+    """
     waited_s: float = 0.0
-    """Time for which a live workload stood still since the last step, because the agent was late."""
+    """Time for which a live workload stood still since the last step, because the agent was late.
+    """
     num_late: int = 0
-    """Requests since the last step that a late agent left to the device's fallback, or that were unfinished when the workload paused."""
+    """Requests since the last step that a late agent left to the device's fallback, or that were
+    unfinished when the workload paused.
+    """
 
 
 class System(Protocol):
     """Executes decisions for one episode after another.
 
-    Every request of an episode has exactly one outcome by the time `SystemStep.observation` is None.
-    A failed request is an outcome; a failed system raises SystemFailure.
+    Every request of an episode has exactly one outcome by the time `SystemStep.observation` is
+    None. A failed request is an outcome; a failed system raises SystemFailure.
     """
 
     def reset(self, seed: int) -> SystemStep:
-        """Start an episode with empty queues.  `seed` determines arrivals, inputs and link rates."""
+        """Start an episode with empty queues. `seed` determines arrivals, inputs and link rates."""
 
     def execute(self, decision: Decision) -> SystemStep:
-        """Execute a decision for the observed request, and wait for the next request that needs one."""
+        """Execute a decision for the observed request, and wait for the next request that needs
+        one.
+        """
 
     def close(self) -> None:
-        """Release all resources.  Further calls do nothing."""
+        """Release all resources. Further calls do nothing."""
 
 
 @runtime_checkable
@@ -51,7 +65,10 @@ class SharedSystem(Protocol):
 
     @property
     def other_devices(self) -> Sequence[System]:
-        """The other devices' systems, which may run at the same time in threads of their own.  Closing this one closes them."""
+        """The other devices' systems, which may run at the same time in threads of their own.
+
+        Closing this one closes them.
+        """
 
 
 class JobReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,7 +92,10 @@ class TrainingSystem(System, Protocol):
     """A system that can run a training job beside its requests."""
 
     def reset(self, seed: int, *, tau: TauSpec | None = None) -> SystemStep:
-        """Start an episode with empty queues.  `tau` is the rule that sets the job's tau; None: decisions set it."""
+        """Start an episode with empty queues.
+
+        `tau` is the rule that sets the job's tau; None: decisions set it.
+        """
 
     def job_report(self) -> JobReport | None:
         """Results so far of the job in the current or last episode; None without a job."""

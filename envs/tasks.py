@@ -1,10 +1,11 @@
 """The benchmark's tasks: frozen problems on which learning algorithms can be compared.
 
 A task fixes a scenario, its actions and its observation. The agent sees only measurements, without
-the predicted costs and the mask of the general environments. docs/train/benchmark.md describes them.
+the predicted costs and the mask of the general environments. docs/train/benchmark.md describes
+them.
 
-Nothing that a task depends on may change. If tests/drlctl/workflows/test_tasks.py finds that it has,
-raise the task's version, because published scores no longer hold for it.
+Nothing that a task depends on may change. If tests/drlctl/workflows/test_tasks.py finds that it
+has, raise the task's version, because published scores no longer hold for it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from typing import NamedTuple
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 
 TEST_SEEDS = range(1_900_000_000, 1_900_000_200)
-"""The test episodes. Their inputs come from the test split, and those of training episodes from the validation split."""
+"""The test episodes.
+
+Their inputs come from the test split, and those of training episodes from the validation split.
+"""
 
 REQUEST_MEASUREMENTS = (
     "device_backlog", "edge_backlog", "cloud_backlog", "uplink_queue", "wan_queue", "uplink_delay", "wan_delay", "edge_age", "cloud_age",
@@ -80,7 +84,14 @@ _TASKS = (
         name="EarlyExit",
         version=0,
         scenario="early-exit",
-        decisions=("fp32 x0 d3-e3", "fp32 x1 d6-e6", "fp32 x2 d8-e8", "int8 x0 d3-e3", "int8 x1 d6-e6", "int8 x2 d8-e8"),
+        decisions=(
+            "fp32 x0 d3-e3",
+            "fp32 x1 d6-e6",
+            "fp32 x2 d8-e8",
+            "int8 x0 d3-e3",
+            "int8 x1 d6-e6",
+            "int8 x2 d8-e8",
+        ),
         reference_cost=1.796,
     ),
     Task(

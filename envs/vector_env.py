@@ -25,22 +25,29 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
-VectorStep = tuple[FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]]
+VectorStep = tuple[
+    FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]
+]
 """Features, rewards [N], terminated [N], truncated [N], infos."""
 if TYPE_CHECKING:
-    OffloadWrapper = VectorWrapper[FeatureDict, npt.NDArray[np.int64], FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]
+    OffloadWrapper = VectorWrapper[
+        FeatureDict, npt.NDArray[np.int64], FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]
+    ]
 else:  # Gymnasium 1.2 takes no types here
     OffloadWrapper = VectorWrapper
 
 
 class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]):
-    """N simulated copies of `OffloadEnv` that step together, for fast training.  Each has the same spaces and the same MDP.
+    """N simulated copies of `OffloadEnv` that step together, for fast training.
 
-    All episodes end together, after a step for each request.  By default the next step ignores its actions, and starts new episodes.
-    With `autoreset_mode="SameStep"`, the last step does that, and `infos["final_obs"]` has the batch of the last observations.
+    Each has the same spaces and the same MDP.
 
-    Every request takes one step here.  That includes those that the device serves or rejects without a decision, which `OffloadEnv`
-    leaves out.  The action has no effect on them.
+    All episodes end together, after a step for each request. By default the next step ignores its
+    actions, and starts new episodes. With `autoreset_mode="SameStep"`, the last step does that, and
+    `infos["final_obs"]` has the batch of the last observations.
+
+    Every request takes one step here. That includes those that the device serves or rejects without
+    a decision, which `OffloadEnv` leaves out. The action has no effect on them.
 
     | infos | Contents, arrays `(N,)` |
     |---|---|
@@ -51,7 +58,8 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     | `loss_drop` | decrease of the training job's loss in this step |
     | `job_reward` | the part of the reward for `loss_drop` |
 
-    `raw` has the observations in physical units, and `ended` the requests that ended in the last step, with their cost by term.
+    `raw` has the observations in physical units, and `ended` the requests that ended in the last
+    step, with their cost by term.
     """
 
     raw: RawState
@@ -78,14 +86,21 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         varied_share: float = 0.0,
         autoreset_mode: AutoresetMode | str = AutoresetMode.NEXT_STEP,
     ) -> None:
-        """`make_sim` describes the options.  `pool_size`, `varied_share` and the errors are `VectorSim`'s.
+        """`make_sim` describes the options.
 
-        `looks_ahead`: whether shaping takes the cost of unfinished requests from a copy of the simulation, and not from a prediction.
-        The return stays the same, but no other environment has these rewards.  `drlctl train` uses them.
+        `pool_size`, `varied_share` and the errors are `VectorSim`'s.
+
+        `looks_ahead`: whether shaping takes the cost of unfinished requests from a copy of the
+        simulation, and not from a prediction. The return stays the same, but no other environment
+        has these rewards. `drlctl train` uses them.
         """
         self.metadata = {"autoreset_mode": AutoresetMode(autoreset_mode), "render_modes": []}
         if self.metadata["autoreset_mode"] == AutoresetMode.DISABLED:
-            raise InvalidInput("autoreset_mode must be NextStep or SameStep, because all episodes start together; got Disabled")
+            raise InvalidInput(
+                "autoreset_mode must be NextStep or SameStep, because all episodes start together;"
+                " got Disabled"
+            )
+
         self._looks_ahead = shaping and looks_ahead
         self._prepays = shaping and not looks_ahead
         self.sim = choose_simulator(scenario)(
@@ -116,11 +131,17 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         """After the last step of the episodes: the first observations of the next ones."""
 
     def reset(
-        self, *, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
+        self,
+        *,
+        seed: int | Sequence[int | None] | None = None,
+        options: dict[str, Any] | None = None,
     ) -> tuple[FeatureDict, dict[str, Any]]:
-        """Start N episodes.  An integer `seed` gives seeds seed, seed + 1, ...; seeds that are None are drawn.
+        """Start N episodes.
 
-        Later resets without a seed follow from these seeds.  Raises InvalidInput unless there is one seed, or one for each environment.
+        An integer `seed` gives seeds seed, seed + 1, ...; seeds that are None are drawn.
+
+        Later resets without a seed follow from these seeds. Raises InvalidInput unless there is one
+        seed, or one for each environment.
         """
         if isinstance(seed, int | np.integer):
             super().reset(seed=int(seed))
@@ -128,29 +149,53 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         else:
             given = [None] * self.num_envs if seed is None else seed
             if len(given) != self.num_envs:
-                raise InvalidInput(f"expected one seed, or one for each of the {self.num_envs} environments, got {len(given)}")
-            seeds = [int(self.np_random.integers(2**31)) if one is None else int(one) for one in given]
+                raise InvalidInput(
+                    f"expected one seed, or one for each of the {self.num_envs} environments, got"
+                    f" {len(given)}"
+                )
+            seeds = [
+                int(self.np_random.integers(2**31)) if one is None else int(one) for one in given
+            ]
             if any(one is not None for one in given):
                 self.np_random = np.random.default_rng(seeds)
         return self._begin(self.sim.reset(seeds)), {}
 
     def step(self, actions: npt.NDArray[np.int64]) -> VectorStep:
-        """Decide one request in every environment: `actions` int [N], or [N, 2] with a training job.  Raises InvalidDecision."""
+        """Decide one request in every environment: `actions` int [N], or [N, 2] with a training
+        job.
+
+        Raises InvalidDecision.
+        """
         actions = check_action(self.action_space, actions)
         nowhere = np.zeros(self.num_envs, np.bool_)
         if self._next_episodes is not None:
-            return self._begin(self._next_episodes), np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
+            return (
+                self._begin(self._next_episodes),
+                np.zeros(self.num_envs),
+                nowhere,
+                nowhere.copy(),
+                {},
+            )
+
         chosen, *tau_rows = np.atleast_2d(actions.T)
         allowed = self._rules.enforce(self.raw, chosen, self.features.mask)
         if self._prepays:
-            self._prepayments.add(self.sim.request_ids, self._rewards.predict_costs(self.raw, allowed))
+            self._prepayments.add(
+                self.sim.request_ids, self._rewards.predict_costs(self.raw, allowed)
+            )
+
         step = self.sim.step(allowed, *tau_rows)
         self.ended = step.ended
-        costs = {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED}
+        costs = {
+            name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs)
+            for name in CONSTRAINED
+        }
         infos: dict[str, Any] = {
             "is_replaced": allowed != chosen,
             "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
-            "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(np.int64),
+            "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(
+                np.int64
+            ),
             "costs": _add_masks(costs, ~nowhere),
             "loss_drop": step.loss_drop,
             "job_reward": step.job_reward,
@@ -197,5 +242,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
 
 def _add_masks(infos: dict[str, Any], mask: npt.NDArray[np.bool_]) -> dict[str, Any]:
-    """Gymnasium's wrappers expect `_key` beside each key, which tells the environments that have it."""
+    """Gymnasium's wrappers expect `_key` beside each key, which tells the environments that have
+    it.
+    """
     return infos | {f"_{key}": mask for key in infos}

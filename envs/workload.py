@@ -1,7 +1,8 @@
 """Workloads: the arrivals and inputs of requests, and the background load on the edge.
 
-All functions are deterministic in (config, seed).  So live and simulated episodes with the same seed have the same requests.
-An episode has R requests of each of its devices.  Request k of device d has the id d * R + k.
+All functions are deterministic in (config, seed). So live and simulated episodes with the same seed
+have the same requests. An episode has R requests of each of its devices. Request k of device d has
+the id d * R + k.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ class WorkloadConfig(Config, kw_only=True):
     """
 
     num_requests: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 300
-    """Requests of each device in an episode. In a live comparison, `evaluation.num_requests` replaces it."""
+    """Requests of each device in an episode.
+
+    In a live comparison, `evaluation.num_requests` replaces it.
+    """
     rate_per_s: Positive = 10.0
     """Mean arrival rate in a calm period."""
     burst_rate_per_s: Positive = 10.0
@@ -37,20 +41,27 @@ class WorkloadConfig(Config, kw_only=True):
     """Mean length of a burst."""
     deadline_s: Positive = 0.3
     """Time limit of every request, from its arrival. On a site, and with `soft_slo`, it is the
-    latency SLO: a later response is delivered, and counts as a miss. Otherwise it is hard."""
+    latency SLO: a later response is delivered, and counts as a miss. Otherwise it is hard.
+    """
     timeout_s: Positive = 30.0
     """On a site, and with `soft_slo`, the time after which a request without a deadline of its own
-    fails. If a site's `deadline_s` is longer, that applies."""
+    fails. If a site's `deadline_s` is longer, that applies.
+    """
     max_similarity: Fraction = 1.0
-    """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data that leave the device. 0 keeps everything
-    on the device, 1 is no limit. Partition points exceed every limit until a release or `drlctl profile --privacy` has measured them."""
+    """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data
+    that leave the device. 0 keeps everything on the device, 1 is no limit. Partition points exceed
+    every limit until a release or `drlctl profile --privacy` has measured them.
+    """
     inputs: InputsConfig = InputsConfig()
     """Images that the requests carry."""
     arrivals: FilePath = ""
-    """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps in its first column. Each device begins
-    at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.
-    With the header `time_s,device`, each device has its own lines, and all begin equally long before their last.
-    Default: times are drawn."""
+    """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps
+    in its first column.
+
+    Each device begins at a random line. All gaps are scaled by one factor, so that the mean rate is
+    that of the keys above. With the header `time_s,device`, each device has its own lines, and all
+    begin equally long before their last. Default: times are drawn.
+    """
     arrivals_from_start: bool = False
     """Whether every episode begins at the first line of `arrivals`."""
     soft_slo: bool = False
@@ -75,7 +86,10 @@ class BackgroundConfig(Config, kw_only=True):
     """Background load: requests of other users, sent directly to the edge node, also in bursts."""
 
     rate_per_s: NotNegative = 0.0
-    """Mean arrival rate in a calm period. There are no such requests if this and `burst_rate_per_s` are 0."""
+    """Mean arrival rate in a calm period.
+
+    There are no such requests if this and `burst_rate_per_s` are 0.
+    """
     burst_rate_per_s: NotNegative = 0.0
     """Mean arrival rate in a burst."""
     calm_s: Positive = 2.0
@@ -87,16 +101,24 @@ class BackgroundConfig(Config, kw_only=True):
     exit: int = -1
     """Exit at which they leave the network, counted from 0. -1 is the last."""
     tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
-    """Tenant of the edge that they belong to. Default: the first, like the requests of the devices."""
+    """Tenant of the edge that they belong to.
+
+    Default: the first, like the requests of the devices.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require(len(self.tenant) <= MAX_NAME_CHARS, f"background tenant must have at most {MAX_NAME_CHARS} characters")
+        require(
+            len(self.tenant) <= MAX_NAME_CHARS,
+            f"background tenant must have at most {MAX_NAME_CHARS} characters",
+        )
 
 
 def compute_mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
     """Requests per second over calm periods and bursts."""
-    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (load.calm_s + load.burst_s)
+    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (
+        load.calm_s + load.burst_s
+    )
 
 
 class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,7 +129,10 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     example: np.ndarray
     """int64 [R], index of the input image in the split."""
     perturbed: np.ndarray
-    """bool [R], whether the image is perturbed.  The simulators use the predictions for the unperturbed image."""
+    """bool [R], whether the image is perturbed.
+
+    The simulators use the predictions for the unperturbed image.
+    """
 
 
 _REQUEST_SALT = 11
@@ -117,21 +142,33 @@ _LEAST_RATE_PER_S = 1e-9
 
 
 def derive_device_seed(seed: int, device: int) -> int:
-    """Derive a device's seed from the episode's seed.  The first device uses the episode's seed itself."""
+    """Derive a device's seed from the episode's seed.
+
+    The first device uses the episode's seed itself.
+    """
     if device:
         return int(np.random.default_rng([seed & 0xFFFFFFFF, _DEVICE_SALT, device]).integers(2**31))
     return seed
 
 
-def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: int = 0) -> DrawnRequests:
+def draw_requests(
+    config: WorkloadConfig, seed: int, num_examples: int, device: int = 0
+) -> DrawnRequests:
     """Draw the arrivals and inputs of a device in the episode of this seed."""
     own_seed = derive_device_seed(seed, device)
     rng = np.random.default_rng([own_seed & 0xFFFFFFFF, _REQUEST_SALT])
     if config.arrivals:
         start_seed = None if config.arrivals_from_start else seed
-        arrival_s = replay_arrival_times(config.arrivals, start_seed, compute_mean_rate_per_s(config), config.num_requests, device)
+        arrival_s = replay_arrival_times(
+            config.arrivals,
+            start_seed,
+            compute_mean_rate_per_s(config),
+            config.num_requests,
+            device,
+        )
     else:
         arrival_s = _draw_modulated_arrivals(config, rng, count=config.num_requests)
+
     return DrawnRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
@@ -139,14 +176,24 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
     )
 
 
-def draw_all_requests(config: WorkloadConfig, seed: int, num_examples: int, num_devices: int) -> DrawnRequests:
+def draw_all_requests(
+    config: WorkloadConfig, seed: int, num_examples: int, num_devices: int
+) -> DrawnRequests:
     """Draw the requests of all devices."""
     drawn = [draw_requests(config, seed, num_examples, device) for device in range(num_devices)]
-    return DrawnRequests(**{name: np.concatenate([getattr(one, name) for one in drawn]) for name in DrawnRequests.__struct_fields__})
+    return DrawnRequests(
+        **{
+            name: np.concatenate([getattr(one, name) for one in drawn])
+            for name in DrawnRequests.__struct_fields__
+        }
+    )
 
 
 BACKGROUND_ID = 1 << 49
-"""Bit in the ids of background requests.  Requests of episodes and sessions (runtime/transport/session.py) do not have it."""
+"""Bit in the ids of background requests.
+
+Requests of episodes and sessions (runtime/transport/session.py) do not have it.
+"""
 BACKGROUND_BUDGET_S = 10.0
 
 
@@ -159,11 +206,17 @@ def draw_background(config: BackgroundConfig, seed: int, until_s: float) -> np.n
 
 
 def _draw_modulated_arrivals(
-    load: WorkloadConfig | BackgroundConfig, rng: np.random.Generator, *, count: int | None = None, until_s: float = np.inf
+    load: WorkloadConfig | BackgroundConfig,
+    rng: np.random.Generator,
+    *,
+    count: int | None = None,
+    until_s: float = np.inf,
 ) -> np.ndarray:
-    """Draw a Markov-modulated Poisson process that starts in the calm state: `count` arrivals, or those before `until_s`.
+    """Draw a Markov-modulated Poisson process that starts in the calm state: `count` arrivals, or
+    those before `until_s`.
 
-    The length of a period is exponential.  Its number of arrivals is Poisson, and they are uniform in the period.
+    The length of a period is exponential. Its number of arrivals is Poisson, and they are uniform
+    in the period.
     Source: Fischer & Meier-Hellstern, Performance Evaluation 1993, section 1.
     """
     periods: list[np.ndarray] = []
@@ -178,21 +231,33 @@ def _draw_modulated_arrivals(
         total += number
         now_s += length_s
         bursting = not bursting
+
     arrival_s = np.concatenate(periods) if periods else np.empty(0)
     if count is not None:
         return arrival_s[:count]
     return arrival_s[arrival_s < until_s]
 
 
-def make_background_decision(config: BackgroundConfig, model: str, exit_ends: tuple[int, ...]) -> Decision:
+def make_background_decision(
+    config: BackgroundConfig, model: str, exit_ends: tuple[int, ...]
+) -> Decision:
     """The decision of background requests, which run completely on the edge."""
     exit = config.exit % len(exit_ends)
     return Decision(model=model, variant=config.variant, cuts=(0, exit_ends[exit]), exit=exit)
 
 
 def make_background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
-    """The message of a background request.  Its image stands for another user's input, so the cache must not answer it."""
+    """The message of a background request.
+
+    Its image stands for another user's input, so the cache must not answer it.
+    """
     request_id = BACKGROUND_ID | number
     return Work(
-        request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True, keeps_place=True
+        request_id=request_id,
+        decision=decision,
+        stage=0,
+        budget_s=BACKGROUND_BUDGET_S,
+        tenant=config.tenant,
+        fresh=True,
+        keeps_place=True,
     )

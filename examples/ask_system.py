@@ -14,4 +14,6 @@ with drlctl.Client() as client:
         response = client.infer(arguments.image)
         outcome = response.outcome
         decision = outcome.decision.label() if outcome.decision else "none"
-        print(f"answer {response.prediction}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")
+        print(
+            f"answer {response.prediction}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}"
+        )

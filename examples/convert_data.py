@@ -4,7 +4,8 @@
     python examples/convert_data.py cifar BATCHES OUT     CIFAR-10's binary batches                  -> OUT/PART/CLASS/*.png
     python examples/convert_data.py sensors FOLDER OUT    sXX/sXX_YY_sp.csv                          -> OUT/sXX.npz, one for each person
 
-The sensor files are those of Matey-Sanz, Casteleyn and Granell, Data in Brief 51, 2023, 109809, unpacked.
+The sensor files are those of Matey-Sanz, Casteleyn and Granell, Data in Brief 51, 2023, 109809,
+unpacked.
 """
 
 import argparse
@@ -15,7 +16,8 @@ import numpy as np
 from PIL import Image
 
 ACTIVITIES = ["SEATED", "SITTING_DOWN", "STANDING_UP", "TURNING", "WALKING"]
-WINDOW = 128  # samples. Windows do not overlap, so that those which a job holds back are new to the network.
+# samples. Windows do not overlap, so that those which a job holds back are new to the network.
+WINDOW = 128
 
 
 def write_images(folder: Path, prefix: str, images: np.ndarray, labels: np.ndarray) -> None:
@@ -47,7 +49,12 @@ def convert_cifar(source: Path, out: Path) -> None:
     for file in source.glob("*batch*.bin"):
         records = np.fromfile(file, np.uint8).reshape(-1, 1 + 3 * 32 * 32)
         part = "test" if "test" in file.name else "train"
-        write_images(out / part, file.stem, records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1), records[:, 0])
+        write_images(
+            out / part,
+            file.stem,
+            records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1),
+            records[:, 0],
+        )
 
 
 def convert_sensors(source: Path, out: Path) -> None:
@@ -65,7 +72,9 @@ def convert_sensors(source: Path, out: Path) -> None:
 
 
 FORMATS = {"idx": convert_idx, "cifar": convert_cifar, "sensors": convert_sensors}
-parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+parser = argparse.ArgumentParser(
+    description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+)
 parser.add_argument("format", choices=FORMATS)
 parser.add_argument("source", type=Path)
 parser.add_argument("out", type=Path)

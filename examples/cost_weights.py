@@ -1,7 +1,8 @@
 """Show how greedy's decisions change with the weight of the device's energy in the cost.
 
-A higher weight also lowers the latency here, because greedy then leaves the network at its first exit or computes on the edge.  Both
-take less time than the full network on the device.  The price is accuracy.
+A higher weight also lowers the latency here, because greedy then leaves the network at its first
+exit or computes on the edge. Both take less time than the full network on the device. The price is
+accuracy.
 """
 
 import numpy as np

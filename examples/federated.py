@@ -1,4 +1,6 @@
-"""Train a network by federated averaging on nodes of this machine: a process for each client, the edge and the cloud."""
+"""Train a network by federated averaging on nodes of this machine: a process for each client, the
+edge and the cloud.
+"""
 
 import argparse
 from pathlib import Path
@@ -16,4 +18,7 @@ scenario = drlctl.load_scenario(Path(__file__).with_suffix(".toml"), settings=se
 run = drlctl.fit(scenario, out=arguments.out)
 (result,) = run.jobs
 print(f"{result.rounds} rounds in {result.seconds:.1f} s, test accuracy {result.accuracy:.1%}")
-print(f"{result.uplink_up_bytes / 1e6:.2f} MB sent by all clients; every round is in {run.folder}/rounds.jsonl")
+print(
+    f"{result.uplink_up_bytes / 1e6:.2f} MB sent by all clients; every round is in"
+    f" {run.folder}/rounds.jsonl"
+)

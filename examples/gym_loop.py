@@ -17,4 +17,7 @@ while not ended:
     ended = terminated or truncated
 env.close()
 
-print(f"{len(rewards)} decisions, mean cost {-np.mean(rewards):.3f}, {info['is_success']:.1%} answered in time")
+print(
+    f"{len(rewards)} decisions, mean cost {-np.mean(rewards):.3f}, {info['is_success']:.1%}"
+    " answered in time"
+)

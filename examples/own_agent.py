@@ -1,4 +1,6 @@
-"""Train PPO behind VecNormalize and VecFrameStack with several seeds, and compare it with a baseline at several loads."""
+"""Train PPO behind VecNormalize and VecFrameStack with several seeds, and compare it with a
+baseline at several loads.
+"""
 
 import argparse
 from pathlib import Path
@@ -18,13 +20,34 @@ arguments = parser.parse_args()
 
 def train(seed: int):
     """A policy that sees its observations through the same wrappers as in its training."""
-    env = VecFrameStack(VecNormalize(drlctl.make_sb3_vec("congested", arguments.num_envs, view=())), n_stack=2)
-    agent = PPO("MlpPolicy", env, n_steps=32, batch_size=4 * arguments.num_envs, n_epochs=4, gamma=0.9, seed=seed, device="cpu")
+    env = VecFrameStack(
+        VecNormalize(drlctl.make_sb3_vec("congested", arguments.num_envs, view=())), n_stack=2
+    )
+    agent = PPO(
+        "MlpPolicy",
+        env,
+        n_steps=32,
+        batch_size=4 * arguments.num_envs,
+        n_epochs=4,
+        gamma=0.9,
+        seed=seed,
+        device="cpu",
+    )
     agent.learn(arguments.timesteps)
-    return drlctl.as_policy(lambda observation: agent.predict(observation, deterministic=True)[0], env)
+    return drlctl.as_policy(
+        lambda observation: agent.predict(observation, deterministic=True)[0], env
+    )
 
 
 own = {"ppo": [train(seed) for seed in range(3)]}
-summaries = drlctl.sweep("congested", "workload.rate_per_s", [10, 20], ["greedy"], own=own, episodes=arguments.episodes, out=arguments.out)
+summaries = drlctl.sweep(
+    "congested",
+    "workload.rate_per_s",
+    [10, 20],
+    ["greedy"],
+    own=own,
+    episodes=arguments.episodes,
+    out=arguments.out,
+)
 for rate, summary in summaries.items():
     print(f"{rate} requests/s: ppo against greedy: {summary.policies['ppo'].difference.phrase}")

@@ -25,11 +25,14 @@
     |-- MissingExtra                69   an optional part of drlctl is not installed (also an ImportError)
     |-- NoDecision (agents/policy.py)    a policy has no decision for an observation; the fallback decides
     |-- RequestFailed (drlctl/client/responses.py)    a client's request ended without a response
-    `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop ended
+    `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop
+                                         ended
         |-- OutOfMemory                  this host has too little memory for an input (also a MemoryError)
-        `-- NotStored                    a file does not fit on this host's disk, or into the space allowed for such files
+        `-- NotStored                    a file does not fit on this host's disk, or into the space
+                                         allowed for such files
 
-Within the runtime, a failed request is no exception. It ends in an `Outcome` with a status (runtime/messages).
+Within the runtime, a failed request is no exception. It ends in an `Outcome` with a status
+(runtime/messages).
 """
 
 from __future__ import annotations
@@ -90,7 +93,10 @@ class InvalidProfile(InvalidInput):
 
 
 class InvalidTable(InvalidProfile):
-    """A table of measurements that cannot be used. The message names the file, and if possible the line and the column."""
+    """A table of measurements that cannot be used.
+
+    The message names the file, and if possible the line and the column.
+    """
 
 
 class InvalidCheckpoint(InvalidInput):
@@ -98,11 +104,17 @@ class InvalidCheckpoint(InvalidInput):
 
 
 class NotAllowed(InvalidInput):
-    """Something that this user, or the operator of the node, has not allowed. The message names the setting."""
+    """Something that this user, or the operator of the node, has not allowed.
+
+    The message names the setting.
+    """
 
 
 class InvalidConfig(DrlctlError, ValueError):
-    """A scenario or configuration file that cannot be used. The message names the key and the allowed values."""
+    """A scenario or configuration file that cannot be used.
+
+    The message names the key and the allowed values.
+    """
 
     exit_code = 78
 
@@ -118,7 +130,10 @@ class MalformedMessage(PeerError, ValueError):
 
 
 class OtherVersion(MalformedMessage):
-    """This process and a peer do not understand each other. The message says which of them to upgrade."""
+    """This process and a peer do not understand each other.
+
+    The message says which of them to upgrade.
+    """
 
     def __init__(self, detail: str, *, is_older: bool) -> None:
         """`is_older`: whether the peer runs the older version."""
@@ -174,11 +189,14 @@ class NotStored(SystemFailure):
 
 
 RENAMED = {"answer": "prediction_type", "generalist": "pretrained"}
-"""Names of version 0.3.0 that do not resemble their successors, so that an error can suggest those."""
+"""Names of version 0.3.0 that do not resemble their successors, so that an error can suggest those.
+"""
 
 
 def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
-    """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There is fp16, int8`."""
+    """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There
+    is fp16, int8`.
+    """
     names = list(known)
     similar = find_similar_name(name, names)
     listed = ", ".join(names) or "none"
@@ -188,7 +206,10 @@ def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
 
 
 def find_similar_name(name: str, known: Iterable[str], at_least: float = 0.6) -> str:
-    """The known name that is most like `name`; empty if none reaches the similarity `at_least`, on a scale from 0 to 1."""
+    """The known name that is most like `name`.
+
+    The result is empty if none reaches the similarity `at_least`, on a scale from 0 to 1.
+    """
     from difflib import get_close_matches  # errors are rare
 
     names = list(known)

@@ -1,7 +1,8 @@
-"""Install this copy of drlctl into the Python that runs the script, with the versions of constraints.txt.
+"""Install this copy of drlctl into the Python that runs the script, with the versions of
+constraints.txt.
 
-On Linux, PyPI's torch brings CUDA, which drlctl does not use. So the script takes PyTorch's build for the CPU if it can get it.
-A torch that is installed already stays.
+On Linux, PyPI's torch brings CUDA, which drlctl does not use. So the script takes PyTorch's build
+for the CPU if it can get it. A torch that is installed already stays.
 """
 
 from __future__ import annotations
@@ -24,7 +25,17 @@ EXTRAS_WITH_TORCH = {"train", "hub", "timm", "ci"}
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 HEARTBEAT_S = 10.0
-UV_INSTALL = (sys.executable, "-m", "uv", "pip", "install", "--quiet", "--no-config", "--python", sys.executable)
+UV_INSTALL = (
+    sys.executable,
+    "-m",
+    "uv",
+    "pip",
+    "install",
+    "--quiet",
+    "--no-config",
+    "--python",
+    sys.executable,
+)
 UV_VARIABLES = {
     "index-url": "UV_INDEX_URL",
     "extra-index-url": "UV_EXTRA_INDEX_URL",
@@ -32,15 +43,28 @@ UV_VARIABLES = {
     "trusted-host": "UV_INSECURE_HOST",
     "cert": "SSL_CERT_FILE",
 }
-"""Setting of pip -> the environment variable that gives it to uv. Unlike an option, it hides a password from other users."""
+"""Setting of pip -> the environment variable that gives it to uv.
+
+Unlike an option, it hides a password from other users.
+"""
 KEPT_UV_VARIABLES = {"UV_CACHE_DIR", "UV_NO_CACHE", "UV_LINK_MODE", "UV_HTTP_TIMEOUT"}
 """The user's other settings of uv could name other sources than pip's."""
-IGNORED_SETTINGS = {"timeout", "default-timeout", "retries", "disable-pip-version-check", "progress-bar", "root-user-action"}
+IGNORED_SETTINGS = {
+    "timeout",
+    "default-timeout",
+    "retries",
+    "disable-pip-version-check",
+    "progress-bar",
+    "root-user-action",
+}
 """Settings of pip that change neither what is installed nor where it comes from."""
 
 
 def restore_links(root: Path) -> None:
-    """Make the links in drlctl/ that are missing or text files, as in a zip archive. Type checkers and editors follow them."""
+    """Make the links in drlctl/ that are missing or text files, as in a zip archive.
+
+    Type checkers and editors follow them.
+    """
     for name in LINKS:
         link = root / "drlctl" / name
         if not link.is_dir():
@@ -62,21 +86,39 @@ def installed_torch() -> str:
 
 
 def install_cpu_torch(index: str, *pip_options: str) -> None:
-    """Install PyTorch's build for the CPU, without its dependencies. Say so if the index does not give it, within about 20 s."""
+    """Install PyTorch's build for the CPU, without its dependencies.
+
+    Say so if the index does not give it, within about 20 s.
+    """
     print("== installing torch for the CPU (0.7 GB)", flush=True)
     options = ["--no-deps", "--retries", "1", "--timeout", "10", "--index-url", index, *pip_options]
-    done = subprocess.run([*PIP_INSTALL, *options, f"torch=={locked_torch()}+cpu"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [*PIP_INSTALL, *options, f"torch=={locked_torch()}+cpu"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2]
         print(f"note: {index} did not give it ({reason})")
-        print("note: taking PyPI's torch with CUDA instead, which needs about 5 GB; Ctrl-C stops this", flush=True)
+        print(
+            "note: taking PyPI's torch with CUDA instead, which needs about 5 GB; Ctrl-C stops"
+            " this",
+            flush=True,
+        )
 
 
 def version_options(own_torch: str) -> list[str]:
-    """The options of pip that choose versions: the lock, unless it would replace the installed torch."""
+    """The options of pip that choose versions: the lock, unless it would replace the installed
+    torch.
+    """
     if own_torch.partition("+")[0] in ("", locked_torch()):
         return ["--constraint", str(LOCK)]
-    print(f"note: torch {own_torch} stays; constraints.txt is for {locked_torch()}, so pip chooses the other versions", flush=True)
+    print(
+        f"note: torch {own_torch} stays; constraints.txt is for {locked_torch()}, so pip chooses"
+        " the other versions",
+        flush=True,
+    )
     return [f"torch=={own_torch}"]
 
 
@@ -91,9 +133,18 @@ def read_pip_settings() -> dict[str, str]:
 
 
 def make_uv_environment(settings: dict[str, str]) -> dict[str, str] | None:
-    """The environment in which uv uses the sources of these pip settings; None if there is one that only pip understands."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_") or name in KEPT_UV_VARIABLES}
-    environment["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # as in pip, all indexes have the same priority
+    """The environment in which uv uses the sources of these pip settings.
+
+    The result is None if there is one that only pip understands.
+    """
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith("UV_") or name in KEPT_UV_VARIABLES
+    }
+
+    # As in pip, all indexes have the same priority.
+    environment["UV_INDEX_STRATEGY"] = "unsafe-best-match"
     for name, value in settings.items():
         if name in UV_VARIABLES:
             separator = "," if name == "find-links" else " "
@@ -110,6 +161,7 @@ def install_with_uv(arguments: list[str]) -> bool:
     environment = make_uv_environment(settings)
     if environment is None:
         return False
+
     try:
         subprocess.run([*PIP_INSTALL, "--constraint", str(LOCK), "uv"], check=True)
         subprocess.run([*UV_INSTALL, *constraints, *arguments], env=environment, check=True)
@@ -131,19 +183,38 @@ def main() -> int:
     """Install, and return pip's exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("extras", nargs="?", default="", help="such as train,report")
-    parser.add_argument("--editable", action="store_true", help="use the files of this folder in place of a copy")
-    parser.add_argument("--torch-index", default=CPU_INDEX, help="index with torch for the CPU [default: %(default)s]")
-    parser.add_argument("--fast", action="store_true", help="install with uv from pip's indexes, and compile modules at their first import")
+    parser.add_argument(
+        "--editable", action="store_true", help="use the files of this folder in place of a copy"
+    )
+    parser.add_argument(
+        "--torch-index",
+        default=CPU_INDEX,
+        help="index with torch for the CPU [default: %(default)s]",
+    )
+    parser.add_argument(
+        "--fast",
+        action="store_true",
+        help="install with uv from pip's indexes, and compile modules at their first import",
+    )
     arguments = parser.parse_args()
     pip_options = ["--no-compile"] if arguments.fast else []
-    if arguments.editable and os.name == "posix":  # Windows lets few users make links; drlctl/__init__.py does without them
+
+    # Windows lets few users make links; drlctl/__init__.py does without them.
+    if arguments.editable and os.name == "posix":
         restore_links(ROOT)
+
     own_torch = installed_torch()
-    if sys.platform == "linux" and not own_torch and EXTRAS_WITH_TORCH.intersection(arguments.extras.split(",")):
+    if (
+        sys.platform == "linux"
+        and not own_torch
+        and EXTRAS_WITH_TORCH.intersection(arguments.extras.split(","))
+    ):
         install_cpu_torch(arguments.torch_index, *pip_options)
+
     options = version_options(own_torch)
     if arguments.editable:
         options.append("--editable")
+
     target = f"{ROOT}[{arguments.extras}]" if arguments.extras else str(ROOT)
     print(f"== installing {target}", flush=True)
     if arguments.fast and install_with_uv([*options, target]):

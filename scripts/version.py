@@ -1,4 +1,6 @@
-"""The version of a build: `__version__` of drlctl, and between two releases also the commit, as in 0.2.0.dev0+g2747faa6."""
+"""The version of a build: `__version__` of drlctl, and between two releases also the commit, as in
+0.2.0.dev0+g2747faa6.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,15 @@ ARCHIVED_COMMIT = "$Format:%H$"
 
 
 def build_version() -> str:
-    """The version for the package's metadata. Hatchling calls this, except in an sdist, which has the result."""
-    (declared,) = re.findall(r'^__version__ = "(.+)"$', (ROOT / "drlctl" / "__init__.py").read_text(encoding="utf-8"), re.MULTILINE)
+    """The version for the package's metadata.
+
+    Hatchling calls this, except in an sdist, which has the result.
+    """
+    (declared,) = re.findall(
+        r'^__version__ = "(.+)"$',
+        (ROOT / "drlctl" / "__init__.py").read_text(encoding="utf-8"),
+        re.MULTILINE,
+    )
     commit = _commit()
     return f"{declared}+g{commit[:8]}" if commit and ".dev" in declared else declared
 

@@ -21,17 +21,24 @@ from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.storage.files import get_cache_dir
 
-os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process compiles this project
+# So that only the first process compiles this project.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 SCRATCH = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
-os.environ["XDG_DATA_HOME"] = SCRATCH.name  # so that tests neither see nor change the user's own models
-os.environ["SB3_LOGDIR"] = SCRATCH.name  # an agent without a logger would leave a temporary folder behind
+# So that tests neither see nor change the user's own models.
+os.environ["XDG_DATA_HOME"] = SCRATCH.name
+# An agent without a logger would leave a temporary folder behind.
+os.environ["SB3_LOGDIR"] = SCRATCH.name
 os.environ.pop("DRLCTL_MODELS", None)
-# An installation exposes only drlctl, but child processes import the networks and policies of tests too.
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[1])]))
+# An installation exposes only drlctl, but child processes import the networks and policies of tests
+# too.
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[1])])
+)
 settings.register_profile("any host", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=10)
-settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down
+# No time limit per example, because other load on the host can slow it down.
+settings.load_profile("any host")
 
 CACHE = get_cache_dir()
 """Read now, because tests change the environment."""
@@ -42,7 +49,9 @@ STEAL = pytest.StashKey[StealMeter]()
 
 
 def pytest_configure() -> None:
-    """Restore the handler of SIGINT, which shells ignore for background jobs, and test processes would inherit that."""
+    """Restore the handler of SIGINT, which shells ignore for background jobs, and test processes
+    would inherit that.
+    """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -54,7 +63,9 @@ def pytest_unconfigure() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Hide the imported modules from the garbage collector, which would search their millions of objects again and again."""
+    """Hide the imported modules from the garbage collector, which would search their millions of
+    objects again and again.
+    """
     gc.disable()
     try:
         return (yield)
@@ -65,13 +76,24 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add what follows from a test's markers.  Tests of one group run in one process, one after the other."""
+    """Add what follows from a test's markers.
+
+    Tests of one group run in one process, one after the other.
+    """
     if item.get_closest_marker("timed"):
         item.add_marker(pytest.mark.live)
         item.add_marker(pytest.mark.xdist_group("timed"))
     if item.get_closest_marker("live"):
-        item.add_marker(pytest.mark.flaky(reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())))
-    if needs_model(item) or item.get_closest_marker("long") or "tiny_cache" in getattr(item, "fixturenames", ()):
+        item.add_marker(
+            pytest.mark.flaky(
+                reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())
+            )
+        )
+    if (
+        needs_model(item)
+        or item.get_closest_marker("long")
+        or "tiny_cache" in getattr(item, "fixturenames", ())
+    ):
         item.add_marker(pytest.mark.slow)
     if not item.get_closest_marker("xdist_group"):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
@@ -80,7 +102,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start the long groups first, so that all processes finish at about the same time.
 
-    The process with the timed tests builds the model.  Meanwhile the others run the slow groups that do not need it.
+    The process with the timed tests builds the model. Meanwhile the others run the slow groups that
+    do not need it.
     """
     with_model = {group_of(item) for item in items if needs_model(item)}
     with_quick = {group_of(item) for item in items if not item.get_closest_marker("slow")}
@@ -102,13 +125,19 @@ def group_of(item: pytest.Item) -> str:
 
 
 def needs_model(item: pytest.Item) -> bool:
-    """Whether a test needs the built `digits-cnn`.  Nodes serve it by default."""
-    return "digits_model" in getattr(item, "fixturenames", ()) or item.get_closest_marker("live") is not None
+    """Whether a test needs the built `digits-cnn`. Nodes serve it by default."""
+    return (
+        "digits_model" in getattr(item, "fixturenames", ())
+        or item.get_closest_marker("live") is not None
+    )
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Build the model before the test's timeout begins.  Fail a test that starts nodes without the marker `live`."""
+    """Build the model before the test's timeout begins.
+
+    Fail a test that starts nodes without the marker `live`.
+    """
     if needs_model(item):
         built_model()
     with pytest.MonkeyPatch.context() as patch:
@@ -117,10 +146,15 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
-def start_no_node(process: subprocess.Popen[bytes], args: Sequence[str], *others: object, **options: object) -> None:
+def start_no_node(
+    process: subprocess.Popen[bytes], args: Sequence[str], *others: object, **options: object
+) -> None:
     """Start any process but a node or a controller."""
     if STARTS_A_NODE.search(" ".join(map(str, args))):
-        pytest.fail(f"this test starts a node or a controller, so it needs @pytest.mark.live or @pytest.mark.timed: {args}")
+        pytest.fail(
+            "this test starts a node or a controller, so it needs @pytest.mark.live or"
+            f" @pytest.mark.timed: {args}"
+        )
     START_PROCESS(process, args, *others, **options)
 
 
@@ -133,18 +167,22 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _operators_are_parsed_once() -> None:
-    """torch's exporter parses and registers all its operators for every export, which takes longer than exporting a small network."""
+    """torch's exporter parses and registers all its operators for every export, which takes longer
+    than exporting a small network.
+    """
     if "torch" in sys.modules:
         from onnxscript import TracedOnnxFunction
         from torch.onnx._internal.exporter._registration import ONNXRegistry
 
-        TracedOnnxFunction.function_ir = property(functools.cache(TracedOnnxFunction.function_ir.fget))
+        TracedOnnxFunction.function_ir = property(
+            functools.cache(TracedOnnxFunction.function_ir.fget)
+        )
         ONNXRegistry.from_torchlib = staticmethod(functools.cache(ONNXRegistry.from_torchlib))
 
 
 @functools.cache
 def built_model() -> Path:
-    """Directory of `digits-cnn` in the user's cache.  Building it takes about a minute."""
+    """Directory of `digits-cnn` in the user's cache. Building it takes about a minute."""
     with mock.patch.dict(os.environ, DRLCTL_CACHE=str(CACHE), DRLCTL_MODELS=str(CACHE / "models")):
         return ensure_model("digits-cnn")
 

@@ -23,7 +23,9 @@ NET = f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, ord
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     skip_without_triton()
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     other = write(tmp_path, NET, order=EYE[::-1]).rename(tmp_path / "other.onnx")
@@ -32,11 +34,35 @@ def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path:
     port, address, rng = parse_port(free_address()), free_address(), np.random.default_rng(0)
     first = environment(tmp_path / "first")
     with ExitStack() as stack:
-        own = ("--listen", free_address(), "--node-listen", address, "--http", "127.0.0.1:0", "--node-http", "", "--tier", "device")
-        init = stack.enter_context(running(tmp_path / "first", "init", "net", *own, "--set", "topology.device.full_model_s=0.5"))
+        own = (
+            "--listen",
+            free_address(),
+            "--node-listen",
+            address,
+            "--http",
+            "127.0.0.1:0",
+            "--node-http",
+            "",
+            "--tier",
+            "device",
+        )
+        init = stack.enter_context(
+            running(
+                tmp_path / "first", "init", "net", *own, "--set", "topology.device.full_model_s=0.5"
+            )
+        )
         assert any("drlctl status" in line for line in init.stdout)
         token = json.loads(run_cli("token", "new", "edge", "--json", env=first).stdout)["token"]
-        joining = ("join", token, "--name", "box", "--listen", free_address(), "--backend", f"http://127.0.0.1:{port}")
+        joining = (
+            "join",
+            token,
+            "--name",
+            "box",
+            "--listen",
+            free_address(),
+            "--backend",
+            f"http://127.0.0.1:{port}",
+        )
         stack.enter_context(running(tmp_path / "edge", *joining))
         client = stack.enter_context(Client(address))
 

@@ -29,7 +29,9 @@ SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 def unknown_options(command: str, text: str) -> set[str]:
     """The options in the text that `drlctl COMMAND` does not have."""
     group: Any = typer.main.get_command(app)
-    return set(re.findall(r"--[a-z-]+", text)) - {name for parameter in group.commands[command].params for name in parameter.opts}
+    return set(re.findall(r"--[a-z-]+", text)) - {
+        name for parameter in group.commands[command].params for name in parameter.opts
+    }
 
 
 @pytest.mark.slow
@@ -37,12 +39,18 @@ def unknown_options(command: str, text: str) -> set[str]:
 def test_a_container_has_valid_options_and_only_its_own_keys(name: str) -> None:
     (line,) = SERVICES[name]["command"]
     assert unknown_options(line.split()[2], line) == set()
-    assert {volume.partition(":")[0] for volume in SERVICES[name]["volumes"]} & set(MACHINES) == {name}
+    assert {volume.partition(":")[0] for volume in SERVICES[name]["volumes"]} & set(MACHINES) == {
+        name
+    }
 
 
 def test_mounted_files_exist() -> None:
-    sources = [volume.partition(":")[0] for service in SERVICES.values() for volume in service["volumes"]]
-    assert [source for source in sources if source.startswith(".") and not (ROOT / source).exists()] == []
+    sources = [
+        volume.partition(":")[0] for service in SERVICES.values() for volume in service["volumes"]
+    ]
+    assert [
+        source for source in sources if source.startswith(".") and not (ROOT / source).exists()
+    ] == []
 
 
 @pytest.fixture
@@ -64,7 +72,12 @@ def test_the_units_have_valid_options(units: list[Unit]) -> None:
 def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     for unit in units:
         (tmp_path / unit.file_name).write_text(format_unit(unit, "root"))
-    done = subprocess.run(["systemd-analyze", "verify", *tmp_path.glob("*.service")], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["systemd-analyze", "verify", *tmp_path.glob("*.service")],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert [line for line in done.stderr.splitlines() if "drlctl" in line] == []
 
 
@@ -73,12 +86,22 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     [
         (NodeOptions(data={"net": "/home/shop/photos"}), "/home/shop/photos", True),
         (NodeOptions(data={"net": "/root/photos"}, train_on="cpu:2"), "/root/photos", False),
-        (NodeOptions(networks=("mine:Net",), code_dir="/home/shop/code", providers=("cuda",)), "/home/shop/code", True),
+        (
+            NodeOptions(networks=("mine:Net",), code_dir="/home/shop/code", providers=("cuda",)),
+            "/home/shop/code",
+            True,
+        ),
         (NodeOptions(allowed_policies=("/home/shop/own.py:Rule",)), "/home/shop/own.py", False),
-        (NodeOptions(backend=BackendConfig(token_file="/home/shop/token")), "/home/shop/token", False),
+        (
+            NodeOptions(backend=BackendConfig(token_file="/home/shop/token")),
+            "/home/shop/token",
+            False,
+        ),
     ],
 )
-def test_the_unit_follows_from_the_options(tmp_path: Path, options: NodeOptions, readable: str, has_devices: bool) -> None:
+def test_the_unit_follows_from_the_options(
+    tmp_path: Path, options: NodeOptions, readable: str, has_devices: bool
+) -> None:
     save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cpu",)).override(options)))
     lines = format_unit(make_node_unit(tmp_path), "shop").splitlines()
     assert f'BindReadOnlyPaths=-"{readable}"' in lines
@@ -86,8 +109,12 @@ def test_the_unit_follows_from_the_options(tmp_path: Path, options: NodeOptions,
 
 
 def test_alerts_name_metrics_that_exist() -> None:
-    reference = "".join(page.read_text() for page in (ROOT / "docs" / "reference").glob("*-metrics.md"))
-    assert set(re.findall(r"drlctl_\w+", (DEPLOY / "alerts.yml").read_text())) <= set(re.findall(r"drlctl_\w+", reference))
+    reference = "".join(
+        page.read_text() for page in (ROOT / "docs" / "reference").glob("*-metrics.md")
+    )
+    assert set(re.findall(r"drlctl_\w+", (DEPLOY / "alerts.yml").read_text())) <= set(
+        re.findall(r"drlctl_\w+", reference)
+    )
 
 
 @pytest.mark.slow

@@ -21,9 +21,23 @@ from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
 
 ROOT = Path(__file__).parents[1]
-PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "examples").glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")))
+PAGES = (
+    *sorted(ROOT.glob("*.md")),
+    *sorted((ROOT / "examples").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
+)
 COMMANDS = typer.main.get_command(app)
-FOLDERS = ("runtime", "envs", "agents", "experiments", "drlctl", "benchmarks", "tests", "docs", "examples")
+FOLDERS = (
+    "runtime",
+    "envs",
+    "agents",
+    "experiments",
+    "drlctl",
+    "benchmarks",
+    "tests",
+    "docs",
+    "examples",
+)
 WRITTEN_BY_READERS = {"photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml"}
 """Files that a page tells its readers to write."""
 FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
@@ -38,7 +52,9 @@ PAGE_NAME = re.compile(r"docs/[a-z/-]+\.md")
 
 def pages() -> Any:
     """One test case for each page."""
-    return pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
+    return pytest.mark.parametrize(
+        "page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix()
+    )
 
 
 @functools.cache
@@ -54,10 +70,16 @@ def test_files_and_links_exist(page: Path) -> None:
     """Every file, folder and link on a page exists; a file may be named by the end of its path."""
     text, files = page.read_text(encoding="utf-8"), all_files()
     missing = [
-        name for name in set(PYTHON_FILE.findall(text)) - WRITTEN_BY_READERS if not any(f"/{file}".endswith(f"/{name}") for file in files)
+        name
+        for name in set(PYTHON_FILE.findall(text)) - WRITTEN_BY_READERS
+        if not any(f"/{file}".endswith(f"/{name}") for file in files)
     ]
     missing += [folder for folder in FOLDER.findall(text) if not (ROOT / folder).is_dir()]
-    missing += [link for link in LINK.findall(text) if "://" not in link and not (page.parent / link).exists()]
+    missing += [
+        link
+        for link in LINK.findall(text)
+        if "://" not in link and not (page.parent / link).exists()
+    ]
     assert missing == []
 
 
@@ -79,13 +101,19 @@ def test_commands_have_these_options(page: Path) -> None:
         while words and hasattr(command, "commands") and not words[0].startswith("-"):
             assert words[0] in command.commands, line
             command = command.commands[words.pop(0)]
-        known = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+        known = {
+            name
+            for parameter in command.params
+            for name in (*parameter.opts, *parameter.secondary_opts)
+        }
         assert {word for word in words if word.startswith("--")} <= known | {"--help"}, line
 
 
 def test_decisions_are_written_as_the_command_accepts_them() -> None:
     """Every value of `--decision` on a page has the form of `Decision.label`."""
-    values = [value for page in PAGES for value in DECISION.findall(page.read_text(encoding="utf-8"))]
+    values = [
+        value for page in PAGES for value in DECISION.findall(page.read_text(encoding="utf-8"))
+    ]
     assert values
     assert [value for value in values if LABEL.fullmatch(value) is None] == []
 
@@ -96,9 +124,17 @@ def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
     """Each `toml` block is a scenario or a part of one, a replay, or a description of tables."""
     for block in SCENARIO.findall(page.read_text(encoding="utf-8")):
         tables = tomllib.loads(block)
-        if kind := next((kind for key, kind in {"experiments": Replay, "tables": TablesFile}.items() if key in tables), None):
+        if kind := next(
+            (
+                kind
+                for key, kind in {"experiments": Replay, "tables": TablesFile}.items()
+                if key in tables
+            ),
+            None,
+        ):
             decode_config(tables, kind, page.name)
             continue
+
         named = block if "name" in tomllib.loads(block) else f'name = "part"\n{block}'
         (tmp_path / "part.toml").write_text(named, encoding="utf-8")
         read_scenario(tmp_path / "part.toml")
@@ -106,7 +142,9 @@ def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
 
 def test_the_heuristic_on_its_page_is_the_tested_example() -> None:
     page = (ROOT / "docs" / "evaluate" / "write-a-heuristic.md").read_text(encoding="utf-8")
-    code = page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
+    code = (
+        page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
+    )
     assert "class Frugal" in code
     assert code in (ROOT / "examples" / "own_heuristic.py").read_text(encoding="utf-8")
 

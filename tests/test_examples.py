@@ -31,7 +31,16 @@ def run_example(name: str, *arguments: str) -> str:
     command = [sys.executable, str(ROOT / "examples" / f"{name}.py"), *arguments]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as folder:
-        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)
+        done = subprocess.run(
+            command,
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_S,
+            env=environment,
+            check=False,
+        )
+
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -39,12 +48,21 @@ def run_example(name: str, *arguments: str) -> str:
 def test_every_example_is_tested() -> None:
     """A new script needs a test here."""
     text = Path(__file__).read_text(encoding="utf-8")
-    untested = [path.stem for path in (ROOT / "examples").glob("*.py") if f'run_example("{path.stem}"' not in text]
+    untested = [
+        path.stem
+        for path in (ROOT / "examples").glob("*.py")
+        if f'run_example("{path.stem}"' not in text
+    ]
     assert untested == []
 
 
 def test_the_loop_of_the_readme(capsys: pytest.CaptureFixture[str]) -> None:
-    code = (ROOT / "README.md").read_text(encoding="utf-8").partition("```python\n")[2].partition("```")[0]
+    code = (
+        (ROOT / "README.md")
+        .read_text(encoding="utf-8")
+        .partition("```python\n")[2]
+        .partition("```")[0]
+    )
     exec(code, {})
     assert capsys.readouterr().out.startswith("cost of the episode: ")
 
@@ -57,6 +75,7 @@ def test_convert_data(tmp_path: Path) -> None:
     (tmp_path / "s01/s01_01_sp.csv").write_text("header\n" + 300 * "1,2,3,4,5,6,0,TURNING\n")
     for kind in ("idx", "cifar", "sensors"):
         run_example("convert_data", kind, str(tmp_path), str(tmp_path / "out"))
+
     for part, expected in (("test", images[1, 0]), ("train", images[1].transpose(1, 2, 0))):
         with Image.open(next((tmp_path / "out" / part / "7").iterdir())) as image:
             np.testing.assert_array_equal(image, expected)
@@ -70,12 +89,24 @@ def test_gym_loop() -> None:
 
 def test_train_sb3(tmp_path: Path) -> None:
     agent = str(tmp_path / "agent.zip")
-    assert "mean cost of a request" in run_example("train_sb3", "--timesteps", "64", "--num-envs", "2", "--out", agent)
+    assert "mean cost of a request" in run_example(
+        "train_sb3", "--timesteps", "64", "--num-envs", "2", "--out", agent
+    )
     assert len(drlctl.simulate("congested", agent)) == 300
 
 
 def test_own_agent(tmp_path: Path) -> None:
-    printed = run_example("own_agent", "--timesteps", "64", "--num-envs", "2", "--episodes", "2", "--out", str(tmp_path))
+    printed = run_example(
+        "own_agent",
+        "--timesteps",
+        "64",
+        "--num-envs",
+        "2",
+        "--episodes",
+        "2",
+        "--out",
+        str(tmp_path),
+    )
     assert "20 requests/s: ppo against greedy: +" in printed
 
 
@@ -83,9 +114,21 @@ def test_search_settings(tmp_path: Path) -> None:
     """A trial leaves a bundle, and the script prints the command that repeats it."""
     pytest.importorskip("optuna", reason="needs the extra `ci`")
     scenario = tmp_path / "short.toml"
-    keys = 'extends = "calm"\nname = "short"\nqueue_factors = [1, 0.3, 6]\nworkload.num_requests = 10\ntraining.num_envs = 4\n'
+    keys = (
+        'extends = "calm"\nname = "short"\nqueue_factors = [1, 0.3, 6]\nworkload.num_requests ='
+        " 10\ntraining.num_envs = 4\n"
+    )
     scenario.write_text(keys, encoding="utf-8")
-    printed = run_example("search_settings", str(scenario), "--trials", "1", "--timesteps", "96", "--out", str(tmp_path))
+    printed = run_example(
+        "search_settings",
+        str(scenario),
+        "--trials",
+        "1",
+        "--timesteps",
+        "96",
+        "--out",
+        str(tmp_path),
+    )
     assert f"drlctl train {scenario} --set training.settings.learning_rate=" in printed
     assert (tmp_path / "trial-0" / "bundle").is_dir()
 
@@ -131,8 +174,24 @@ def test_own_strategy(tmp_path: Path) -> None:
     """The file has only classes, which `drlctl fit` runs."""
     assert not run_example("own_strategy")
     strategy = f"{ROOT}/examples/own_strategy.py:Cyclic"
-    options = ("--clients", "1", "--rounds", "2", "--tau", "1", "--strategy", strategy, "--name", "own")
-    subprocess.run([sys.executable, "-m", "drlctl", "fit", "calm", *options], cwd=tmp_path, timeout=TIMEOUT_S, check=True)
+    options = (
+        "--clients",
+        "1",
+        "--rounds",
+        "2",
+        "--tau",
+        "1",
+        "--strategy",
+        strategy,
+        "--name",
+        "own",
+    )
+    subprocess.run(
+        [sys.executable, "-m", "drlctl", "fit", "calm", *options],
+        cwd=tmp_path,
+        timeout=TIMEOUT_S,
+        check=True,
+    )
     assert "own_strategy.py:Cyclic@" in (tmp_path / "runs/own/summary.json").read_text()
 
 
@@ -141,6 +200,10 @@ def test_notebook(tmp_path: Path) -> None:
     cells = json.loads((ROOT / "examples" / "exploring.ipynb").read_text(encoding="utf-8"))["cells"]
     code = "\n".join("".join(cell["source"]) for cell in cells if cell["cell_type"] == "code")
     done = subprocess.run(
-        [sys.executable, "-c", code], cwd=tmp_path, env={**os.environ, "MPLBACKEND": "Agg"}, capture_output=True, text=True
+        [sys.executable, "-c", code],
+        cwd=tmp_path,
+        env={**os.environ, "MPLBACKEND": "Agg"},
+        capture_output=True,
+        text=True,
     )
     assert "requests were answered" in done.stdout, done.stderr

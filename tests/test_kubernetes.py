@@ -43,7 +43,7 @@ def sleep_and_run(*arguments, **options):
     return run(*arguments, **options)
 onnxruntime.InferenceSession.run = sleep_and_run
 """
-"""A sitecustomize.py.  With a model that sleeps, four edges do not compete for this host's CPU."""
+"""A sitecustomize.py. With a model that sleeps, four edges do not compete for this host's CPU."""
 ONE_AT_A_TIME = (
     "topology.edge.cores=1",
     "topology.device.cores=1",

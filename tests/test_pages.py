@@ -1,4 +1,6 @@
-"""The commands in a page's `sh` blocks run from top to bottom in one folder.  `make long` runs the README, and `make pages` all pages.
+"""The commands in a page's `sh` blocks run from top to bottom in one folder.
+
+`make long` runs the README, and `make pages` all pages.
 
 A block in an HTML comment prepares what the page assumes, such as a running site.
 """
@@ -26,13 +28,22 @@ pytestmark = [pytest.mark.long, pytest.mark.timed, pytest.mark.timeout(2 * LIMIT
 
 ROOT = Path(__file__).parents[1]
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
-SAVED_FILE = re.compile(r"Save (?:this|it) as `(\S+)`:\n+```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
+SAVED_FILE = re.compile(
+    r"Save (?:this|it) as `(\S+)`:\n+```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL
+)
 NEXT = re.compile(r"^next[^:]*: +(drlctl .*)", re.MULTILINE)
 READY = re.compile(r'until Ctrl-C|"ready": ?true')
-PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if BLOCK.search(page.read_text(encoding="utf-8"))]
+PAGES = [
+    page
+    for page in sorted((ROOT / "docs").rglob("*.md"))
+    if BLOCK.search(page.read_text(encoding="utf-8"))
+]
 SERVERS = ("drlctl up", "drlctl init")
 SMALLER = {
-    "drlctl train --model classifier$": "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6] --set workload.num_requests=20",
+    "drlctl train --model classifier$": (
+        "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6] --set"
+        " workload.num_requests=20"
+    ),
     "drlctl train": "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6]",
     "drlctl evaluate .*--simulated": "--episodes 2 --requests 10",
     "drlctl evaluate": "--seeds 1 --requests 5",
@@ -41,11 +52,11 @@ SMALLER = {
     "drlctl study techniques": "--seeds 1 --requests 3",
     "python examples/train_sb3": "--timesteps 640 --num-envs 8",
 }
-"""The beginning of a command -> the options that make it quick.  The first match counts."""
+"""The beginning of a command -> the options that make it quick. The first match counts."""
 
 
 class Reader:
-    """Types commands in a folder.  A server runs in a second terminal, until the next one starts."""
+    """Types commands in a folder. A server runs in a second terminal, until the next one starts."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -70,19 +81,34 @@ class Reader:
                 self.run(line.partition(" # ")[0].strip())
 
     def run(self, command: str) -> None:
-        options = next((options for start, options in SMALLER.items() if re.match(start, command)), "")
-        line = re.sub(r"127\.0\.0\.1:\d+", self._address, f"exec {command} {options}").replace("curl ", "curl --fail-with-body ")
+        options = next(
+            (options for start, options in SMALLER.items() if re.match(start, command)), ""
+        )
+        line = re.sub(r"127\.0\.0\.1:\d+", self._address, f"exec {command} {options}").replace(
+            "curl ", "curl --fail-with-body "
+        )
         is_server = command.startswith(SERVERS)
         if is_server:
             self.stop_server()
+
         log = self._folder / f"{len(self.outputs)}.log"
         with log.open("w") as file:
-            process = subprocess.Popen(["sh", "-c", line], cwd=self._folder, env=self._environment, stdout=file, stderr=file)
+            process = subprocess.Popen(
+                ["sh", "-c", line],
+                cwd=self._folder,
+                env=self._environment,
+                stdout=file,
+                stderr=file,
+            )
+
         if is_server:
             self._server = process
-            until(lambda: bool(READY.search(log.read_text())) or process.poll() is not None, LIMIT_S)
+            until(
+                lambda: bool(READY.search(log.read_text())) or process.poll() is not None, LIMIT_S
+            )
         else:
             process.wait(LIMIT_S)
+
         self.outputs[command] = log.read_text()
         assert process.poll() == (None if is_server else 0), f"{command}\n{log.read_text()}"
 
@@ -97,13 +123,20 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     """The reader has a classifier of colours, images for it, and a green photograph."""
     if shutil.which("curl") is None:
         pytest.skip("needs curl")
-    graph = f"(float[N,3,16,16] x) => (float[N,3] logits) {{ {COLOURS}  logits = Gemm(rgb, weights) }}"
-    write(tmp_path, graph, {"names": '["red", "green", "blue"]'}, weights=EYE).rename(tmp_path / "classifier.onnx")
+    graph = (
+        f"(float[N,3,16,16] x) => (float[N,3] logits) {{ {COLOURS}  logits = Gemm(rgb, weights) }}"
+    )
+    write(tmp_path, graph, {"names": '["red", "green", "blue"]'}, weights=EYE).rename(
+        tmp_path / "classifier.onnx"
+    )
     noise = np.random.default_rng(0).integers(0, 100, (10, 16, 16, 3))
     for colour, name in zip(EYE, ("red", "green", "blue"), strict=True):
         (tmp_path / "IMAGES" / name).mkdir(parents=True)
         for number, pixels in enumerate(noise + 150 * colour):
-            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / "IMAGES" / name / f"{number}.jpg")
+            Image.fromarray(pixels.astype(np.uint8)).save(
+                tmp_path / "IMAGES" / name / f"{number}.jpg"
+            )
+
     shutil.copy(tmp_path / "IMAGES/green/0.jpg", tmp_path / "photo.jpg")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     made = Reader(tmp_path)
@@ -119,9 +152,13 @@ def test_the_readme_and_each_next_line(reader: Reader) -> None:
     for command in commands:
         if command not in reader.outputs:
             reader.run(command)
+
     reader.run("drlctl infer photo.jpg")  # `drlctl up` prints this next command only on a terminal
     responses = [output for command, output in reader.outputs.items() if "photo.jpg" in command]
-    assert [re.search(r"(?:response|prediction)\W+(\w+)", output)[1] for output in responses] == ["green", "green"]
+    assert [re.search(r"(?:response|prediction)\W+(\w+)", output)[1] for output in responses] == [
+        "green",
+        "green",
+    ]
 
 
 @pytest.mark.skipif("DRLCTL_PAGES" not in os.environ, reason="`make pages` runs it")

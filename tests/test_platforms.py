@@ -1,7 +1,9 @@
-"""The simulator, training, the command line and the client work without what only POSIX has. Nodes say what they need.
+"""The simulator, training, the command line and the client work without what only POSIX has.
 
-In every process that these tests start, drlctl lacks those modules and names, as on Windows. Libraries keep them, because they
-choose by `sys.platform`. The tests also run on Windows itself.
+Nodes say what they need.
+
+In every process that these tests start, drlctl lacks those modules and names, as on Windows.
+Libraries keep them, because they choose by `sys.platform`. The tests also run on Windows itself.
 """
 
 from __future__ import annotations
@@ -64,7 +66,14 @@ sys.addaudithook(hide_proc)
 """
 
 SEVEN = Path(__file__).parents[1] / "examples" / "seven.png"
-SHORT = ("--set", "workload.num_requests=10", "--set", "evaluation.num_requests=10", "--set", "training.num_envs=4")
+SHORT = (
+    "--set",
+    "workload.num_requests=10",
+    "--set",
+    "evaluation.num_requests=10",
+    "--set",
+    "training.num_envs=4",
+)
 
 Python = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -79,7 +88,14 @@ def python(tmp_path: Path) -> Python:
     environment = {**os.environ, "PYTHONPATH": paths, "DRLCTL_KEYS": str(tmp_path / "keys")}
 
     def run(*arguments: str, exit_code: int = 0) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == exit_code, done.stderr
         return done
 
@@ -106,8 +122,13 @@ for env in gymnasium.make("drlctl/OffloadSim-v1"), gymnasium.make_vec("drlctl/Of
 @pytest.mark.slow
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
-    joining = "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine as machine"
-    assert python("-c", f"{joining}; machine.ensure_own_key(pathlib.Path())").stderr == "", "a person can get a key"
+    joining = (
+        "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine"
+        " as machine"
+    )
+    assert python("-c", f"{joining}; machine.ensure_own_key(pathlib.Path())").stderr == "", (
+        "a person can get a key"
+    )
 
 
 @pytest.mark.long
@@ -135,7 +156,11 @@ def test_policies_are_compared_in_the_simulator(python: Python) -> None:
 @pytest.mark.skipif(not is_installed("train"), reason="needs the extra `train`")
 def test_a_policy_is_trained_and_loaded(python: Python, tmp_path: Path) -> None:
     python("-m", "drlctl", "train", "calm", "--n-timesteps", "96", *SHORT)
-    python("-c", "import pathlib, drlctl.agents.learned.bundle as b; b.load_bundle(pathlib.Path('runs/train/bundle'))")
+    python(
+        "-c",
+        "import pathlib, drlctl.agents.learned.bundle as b;"
+        " b.load_bundle(pathlib.Path('runs/train/bundle'))",
+    )
 
 
 @pytest.mark.long
@@ -150,5 +175,15 @@ def test_nodes_say_what_they_need(python: Python, command: str) -> None:
 @pytest.mark.live
 def test_the_client_gets_a_response(python: Python, digits_model: Path) -> None:
     with launch_nodes(Topology(), digits_model) as nodes:
-        done = python("-m", "drlctl", "infer", str(SEVEN), "--address", nodes.device_address, "--deadline", "60", "--json")
+        done = python(
+            "-m",
+            "drlctl",
+            "infer",
+            str(SEVEN),
+            "--address",
+            nodes.device_address,
+            "--deadline",
+            "60",
+            "--json",
+        )
     assert '"ok"' in done.stdout

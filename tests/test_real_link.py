@@ -1,4 +1,5 @@
-"""A deployment with keys on a delayed link that the kernel shapes, in network namespaces (benchmarks/network/namespaces.py).
+"""A deployment with keys on a delayed link that the kernel shapes, in network namespaces
+(benchmarks/network/namespaces.py).
 
 The device's host is a process of its own, which runs this module.
 """
@@ -26,28 +27,49 @@ MODEL = "digits-cnn"
 IMAGE = np.zeros((1, 1, 64, 64), np.uint8)
 LIMIT_S = 60.0
 SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\nsite.max_drift = 1e9\n'
-"""A peer may be silent for a second, because the host may be busy.  The buffer holds four."""
+"""A peer may be silent for a second, because the host may be busy. The buffer holds four."""
 
 
 @pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.parametrize(
-    ("story", "ip_version", "is_mac"), [("deep_buffer", 6, False), ("deep_buffer", 4, True), ("far_controller", 4, False)]
+    ("story", "ip_version", "is_mac"),
+    [("deep_buffer", 6, False), ("deep_buffer", 4, True), ("far_controller", 4, False)],
 )
 def test_a_real_link(
-    digits_model: Path, tmp_path: Path, story: str, ip_version: int, is_mac: bool, monkeypatch: pytest.MonkeyPatch
+    digits_model: Path,
+    tmp_path: Path,
+    story: str,
+    ip_version: int,
+    is_mac: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     if reason := why_impossible():
         pytest.skip(reason)
     if is_mac:
-        monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("without_linux")), prepend=":")
-    command = [sys.executable, "-m", __name__, story, str(ip_version), str(tmp_path), str(digits_model)]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[1], check=False)
-    assert not done.returncode, done.stderr + "".join(path.read_text() for path in tmp_path.glob("*.log"))
+        monkeypatch.setenv(
+            "PYTHONPATH", str(Path(__file__).with_name("without_linux")), prepend=":"
+        )
+
+    command = [
+        sys.executable,
+        "-m",
+        __name__,
+        story,
+        str(ip_version),
+        str(tmp_path),
+        str(digits_model),
+    ]
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=Path(__file__).parents[1], check=False
+    )
+    assert not done.returncode, done.stderr + "".join(
+        path.read_text() for path in tmp_path.glob("*.log")
+    )
 
 
 def deep_buffer(site: Site, model_dir: Path) -> None:
-    """The device connects by satellite.  Then its heartbeats wait for seconds behind one request."""
+    """The device connects by satellite. Then its heartbeats wait for seconds behind one request."""
     site.network.set_link(5, round_trip_s=0.7)
     site.start_node("device")
     manifest = load_manifest(model_dir)
@@ -55,25 +77,43 @@ def deep_buffer(site: Site, model_dir: Path) -> None:
         until(lambda: len(device.status().telemetry) == 2, LIMIT_S)
         site.network.set_link(0.16, buffer_s=4)
         until(lambda: device.status().links[0].delay_s < 0.1, LIMIT_S)
-        outcome = device.infer(MODEL, IMAGE, LIMIT_S, Decision(model=MODEL, variant="fp32", cuts=(1, manifest.num_stages), exit=2))
+        outcome = device.infer(
+            MODEL,
+            IMAGE,
+            LIMIT_S,
+            Decision(model=MODEL, variant="fp32", cuts=(1, manifest.num_stages), exit=2),
+        )
+
     assert outcome.status == "ok", outcome
     assert outcome.link_bytes[0] / 20_000 > 2, "it takes longer than the peer's timeout"
 
 
 def far_controller(site: Site, _: Path) -> None:
-    """The device gets a policy and its successor from a controller that it could not ask in time, and keeps it and its model."""
+    """The device gets a policy and its successor from a controller that it could not ask in time,
+    and keeps it and its model.
+    """
     first = {MODEL: site.release(make_bundle(seed=1))}
     site.network.set_link(20, round_trip_s=0.1)
     with site.client() as device, site.client("controller") as controller:
         until(lambda: device.status().policy.digests == first, LIMIT_S)
         outcomes = [device.infer(MODEL, IMAGE, LIMIT_S)]
         second = {MODEL: site.release(make_bundle(seed=2))}
-        until(lambda: outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S)) or device.status().policy.digests == second, LIMIT_S)
+        until(
+            lambda: (
+                outcomes.append(device.infer(MODEL, IMAGE, LIMIT_S))
+                or device.status().policy.digests == second
+            ),
+            LIMIT_S,
+        )
         assert_by_policy(outcomes)
         numbers = itertools.count()
-        until(lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes), LIMIT_S)
+        until(
+            lambda: ask(controller, next(numbers)).decisions.get("policy/policy") == len(outcomes),
+            LIMIT_S,
+        )
         (record,) = site.work.glob("device/files/*.json")
         until(lambda: ReleaseRecord(record).last.number == 3, LIMIT_S)
+
     site.network.set_link(20, loss=1.0)
     site.start_node("device")
     with site.client() as device:

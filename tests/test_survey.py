@@ -1,4 +1,5 @@
-"""The commands that docs/evaluate/studies.md names for the survey run at a tiny size, and each technique shows its effect.
+"""The commands that docs/evaluate/studies.md names for the survey run at a tiny size, and each
+technique shows its effect.
 
 Rows that differ only in `--technique` run as one command, so that they share its nodes.
 """
@@ -26,7 +27,13 @@ from drlctl.site.site_config import read_site_scenario
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.conftest import RunHere, run_here  # noqa: F401
 from tests.experiments.studies.video.camera import draw_frames, write_detector
-from tests.runtime.models.building.test_adapted_variants import BODY, HALF_BLIND, SIGNATURE, add, colours
+from tests.runtime.models.building.test_adapted_variants import (
+    BODY,
+    HALF_BLIND,
+    SIGNATURE,
+    add,
+    colours,
+)
 from tests.runtime.models.onnx_files import EYE, PLAIN, write
 
 PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
@@ -50,8 +57,14 @@ Run = Callable[..., Any]
 
 
 def read_table() -> str:
-    section = PAGE.read_text(encoding="utf-8").partition("## The survey, row by row")[2].partition("\n## ")[0]
-    return "\n".join(line for line in section.splitlines() if line.startswith("|") and "`drlctl " in line)
+    section = (
+        PAGE.read_text(encoding="utf-8")
+        .partition("## The survey, row by row")[2]
+        .partition("\n## ")[0]
+    )
+    return "\n".join(
+        line for line in section.splitlines() if line.startswith("|") and "`drlctl " in line
+    )
 
 
 def read_commands() -> dict[str, str]:
@@ -69,7 +82,9 @@ def run(run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> R
     (tmp_path / "tiny.toml").write_text(TINY, encoding="utf-8")
 
     def run_command(command: str, more: str) -> Any:
-        done = run_here(*shlex.split(f"{command} {read_commands()[command]} {more} --json"), cwd=tmp_path)
+        done = run_here(
+            *shlex.split(f"{command} {read_commands()[command]} {more} --json"), cwd=tmp_path
+        )
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
@@ -77,7 +92,7 @@ def run(run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> R
 
 
 def load_records() -> dict[str, list[Record]]:
-    """The requests of the only run, by policy.  All have a response."""
+    """The requests of the only run, by policy. All have a response."""
     (folder,) = Path("runs").iterdir()
     records = read_records(folder / "records.jsonl")
     assert not [record for record in records if record.failed]
@@ -101,7 +116,11 @@ def test_levels(run: Run) -> None:
     assert (levels[0]["inference"]["exposed"], levels[3]["inference"]["exposed"]) == (1, 0)
     for level in levels:
         assert level["served_accuracy"] == pytest.approx(level["training"]["accuracy"], abs=0.01)
-    assert len({tuple(record.example for record in records) for records in load_records().values()}) == 1
+
+    assert (
+        len({tuple(record.example for record in records) for records in load_records().values()})
+        == 1
+    )
 
 
 @pytest.mark.long
@@ -129,7 +148,10 @@ def test_training(run: Run) -> None:
 @pytest.mark.long
 @pytest.mark.timed
 def test_inference(run: Run) -> None:
-    effects = {effect["technique"]: effect for effect in run("study techniques", "tiny.toml --seeds 5 --requests 15")}
+    effects = {
+        effect["technique"]: effect
+        for effect in run("study techniques", "tiny.toml --seeds 5 --requests 15")
+    }
     records = load_records()
     assert all(effect["on"]["sim_latency_abs_pct_error"] is not None for effect in effects.values())
     assert effects["codec int8+zstd"]["change"]["link_bytes"] < -0.6
@@ -139,7 +161,9 @@ def test_inference(run: Run) -> None:
     assert len({record.exit for record in records["confidence exits: on"]}) > 1
     for name in ("edge cache", "input filter"):
         assert effects[name]["off"]["reused_fraction"] == 0 < effects[name]["on"]["reused_fraction"]
-    for name in ("multi-tenancy", "routes"):  # their effect is on latencies, which a busy host would blur
+
+    # Their effect is on latencies, which a busy host would blur.
+    for name in ("multi-tenancy", "routes"):
         assert len(records[f"{name}: on"]) == 15
 
 
@@ -150,16 +174,27 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     images = colours(tmp_path)
     add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
-    add_model(str(large), ModelOptions(name="MODEL", data=images, other_models=("small=small",)), ignore_progress)
-    small, cascade = run("study techniques --model MODEL --set 'lossy.always=[\"small\"]'", "tiny.toml --seeds 5 --requests 15")
+    add_model(
+        str(large),
+        ModelOptions(name="MODEL", data=images, other_models=("small=small",)),
+        ignore_progress,
+    )
+    small, cascade = run(
+        "study techniques --model MODEL --set 'lossy.always=[\"small\"]'",
+        "tiny.toml --seeds 5 --requests 15",
+    )
     assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
 
 
 @pytest.mark.live
-def test_video(run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_video(
+    run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:  # noqa: F811
     """The spot stays for two frames, and fades at an eighth of the resolution."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-    options = shlex.split("--name DETECTOR --boxes rows --fit stretch --mean 0 --std 1 --min-confidence 0.5")
+    options = shlex.split(
+        "--name DETECTOR --boxes rows --fit stretch --mean 0 --std 1 --min-confidence 0.5"
+    )
     added = run_here("models", "add", str(write_detector(tmp_path)), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     draw_frames(tmp_path / "FRAMES")
@@ -171,19 +206,46 @@ def test_video(run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.
 @pytest.mark.long
 @pytest.mark.timed
 def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The architectures of inference, a migration, and the switch for discovery, which tests/drlctl/operate/test_move.py tries."""
+    """The architectures of inference, a migration, and the switch for discovery, which
+    tests/drlctl/operate/test_move.py tries.
+    """
     site = tmp_path / "site"
     monkeypatch.setenv("DRLCTL_SITE", str(site))
     (tmp_path / "examples").symlink_to(PAGE.parents[2] / "examples")
-    scenario = load_scenario("local", settings=["topology.edges.hall.cores=1", "topology.edges.yard.cores=1", "topology.routing=home"])
-    with launch_site(scenario, folder=site) as nodes, Context() as context, Session(context, nodes.device_address) as device:
+    scenario = load_scenario(
+        "local",
+        settings=[
+            "topology.edges.hall.cores=1",
+            "topology.edges.yard.cores=1",
+            "topology.routing=home",
+        ],
+    )
+    with (
+        launch_site(scenario, folder=site) as nodes,
+        Context() as context,
+        Session(context, nodes.device_address) as device,
+    ):
         patient = "--deadline 30"
-        assert run("infer examples/seven.png --decision 'fp32 x2 d7-e7'", patient)["computed_on"] == "device"
-        assert run("infer examples/seven.png --decision 'fp32 x2 d0-e7'", patient)["computed_on"] == "edge"
-        assert run("infer examples/seven.png --decision 'fp32 x2 d3-e7'", patient)["computed_on"] == "device+edge"
-        assert run("infer examples/seven.png --decision 'fp32 x2 d0-e3'", patient)["computed_on"] == "edge+cloud"
+        assert (
+            run("infer examples/seven.png --decision 'fp32 x2 d7-e7'", patient)["computed_on"]
+            == "device"
+        )
+        assert (
+            run("infer examples/seven.png --decision 'fp32 x2 d0-e7'", patient)["computed_on"]
+            == "edge"
+        )
+        assert (
+            run("infer examples/seven.png --decision 'fp32 x2 d3-e7'", patient)["computed_on"]
+            == "device+edge"
+        )
+        assert (
+            run("infer examples/seven.png --decision 'fp32 x2 d0-e3'", patient)["computed_on"]
+            == "edge+cloud"
+        )
         run("move hall yard", "")
-        assert [edge.address for edge in device.status().edges if edge.state == "in use"] == [nodes.addresses["yard"]]
+        assert [edge.address for edge in device.status().edges if edge.state == "in use"] == [
+            nodes.addresses["yard"]
+        ]
         pytest.importorskip("zeroconf", reason="discovery needs the extra mdns")
         run("release --set site.discovery=true", "--no-canary")
         assert read_site_scenario(site).site.discovery

@@ -1,4 +1,6 @@
-"""Nothing that comes from elsewhere makes drlctl import a module: no scenario, training job, model folder or bundle."""
+"""Nothing that comes from elsewhere makes drlctl import a module: no scenario, training job, model
+folder or bundle.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ def trap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def with_trap(value: Any) -> Iterator[Any]:
-    """Copies of JSON data, each with another string replaced by the name of the trap.  Of a list only the first element is changed."""
+    """Copies of JSON data, each with another string replaced by the name of the trap.
+
+    Of a list only the first element is changed.
+    """
     if isinstance(value, str):
         yield TRAP
     elif isinstance(value, dict):
@@ -54,7 +59,10 @@ JOB = FitJob(name="j", folder="state")
 @pytest.mark.slow
 def test_a_scenario(tmp_path: Path) -> None:
     """Whichever of its strings names the module."""
-    path, job = tmp_path / "mine.toml", {key: value for key, value in msgspec.to_builtins(JOB).items() if value is not None}
+    path, job = (
+        tmp_path / "mine.toml",
+        {key: value for key, value in msgspec.to_builtins(JOB).items() if value is not None},
+    )
     job = {key: value for key, value in job.items() if key != "privacy"}
     path.write_text(tomli_w.dumps({"name": "mine", "fit": job}))
     load_scenario(path, [str(tmp_path)])
@@ -78,7 +86,11 @@ def test_a_training_job(tmp_path: Path) -> None:
     """On a node whose operator has allowed nothing."""
     for changed in with_trap(msgspec.to_builtins(JOB)):
         with contextlib.suppress(DrlctlError, msgspec.ValidationError):
-            find_factory(TrainingAccess(state_dir=str(tmp_path)).resolve(msgspec.convert(changed, FitJob)).network.factory)
+            find_factory(
+                TrainingAccess(state_dir=str(tmp_path))
+                .resolve(msgspec.convert(changed, FitJob))
+                .network.factory
+            )
 
 
 def test_a_model_folder(digits_model: Path, tmp_path: Path) -> None:

@@ -1,4 +1,7 @@
-"""NVIDIA's Triton as a process that serves ONNX files.  `make servers` installs it, into DRLCTL_TEST_SERVERS if that is set."""
+"""NVIDIA's Triton as a process that serves ONNX files.
+
+`make servers` installs it, into DRLCTL_TEST_SERVERS if that is set.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,14 @@ import pytest
 
 from tests.runtime.live_helpers import wait_until
 
-PACKAGES = Path(__file__).parents[1] / (os.environ.get("DRLCTL_TEST_SERVERS") or ".venv/servers") / "triton"
+PACKAGES = (
+    Path(__file__).parents[1]
+    / (os.environ.get("DRLCTL_TEST_SERVERS") or ".venv/servers")
+    / "triton"
+)
 SERVER = PACKAGES / "pytriton/tritonserver"
 FLOATS = {"FLOAT16": "FP16", "FLOAT": "FP32", "DOUBLE": "FP64"}
-"""ONNX's name of a type -> Triton's.  The other names are the same."""
+"""ONNX's name of a type -> Triton's. The other names are the same."""
 
 
 def skip_without_triton() -> None:
@@ -35,16 +42,20 @@ def skip_without_triton() -> None:
 def run_triton(
     files: Mapping[str, Path], port: int, *, max_batch_size: int = 0, classes: Sequence[str] = ()
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Serve each ONNX file under its name at http://127.0.0.1:PORT, and yield the process when it is ready.
+    """Serve each ONNX file under its name at http://127.0.0.1:PORT, and yield the process when it
+    is ready.
 
-    The caller may kill or freeze the process.  To restart it, leave the block and enter another one with the same port.
-    `max_batch_size`: for the files whose tensors all have a free first axis.  `classes`: the labels of each first output.
+    The caller may kill or freeze the process. To restart it, leave the block and enter another one
+    with the same port.
+    `max_batch_size`: for the files whose tensors all have a free first axis. `classes`: the labels
+    of each first output.
     """
     skip_without_triton()
     with tempfile.TemporaryDirectory(prefix="triton-") as scratch:
         folder = Path(scratch)
         for name, file in files.items():
             write_model(folder / "models" / name, file, max_batch_size, classes)
+
         process = start_server(folder, port)
         try:
             wait_until(lambda: process.poll() is not None or is_ready(port), "Triton is ready", 120)
@@ -71,16 +82,24 @@ def start_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
         "--allow-metrics=false",
     ]
     environment = {
-        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",  # Triton takes the library of the first python3
+        # Triton takes the library of the first python3.
+        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
         "PYTHONPATH": str(PACKAGES),
-        "LD_LIBRARY_PATH": f"{sysconfig.get_config_var('LIBDIR')}:{PACKAGES / 'nvidia_pytriton.libs'}",
+        "LD_LIBRARY_PATH": (
+            f"{sysconfig.get_config_var('LIBDIR')}:{PACKAGES / 'nvidia_pytriton.libs'}"
+        ),
     }
     with (folder / "log").open("wb") as log:
-        return subprocess.Popen(command, env=os.environ | environment, stdout=log, stderr=log, start_new_session=True)
+        return subprocess.Popen(
+            command, env=os.environ | environment, stdout=log, stderr=log, start_new_session=True
+        )
 
 
 def is_ready(port: int) -> bool:
-    with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+    with (
+        suppress(OSError),
+        closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection,
+    ):
         connection.request("GET", "/v2/health/ready")
         return connection.getresponse().status == 200
     return False
@@ -95,7 +114,9 @@ def write_model(folder: Path, file: Path, max_batch_size: int, classes: Sequence
     (folder / "classes.txt").write_text("\n".join(classes))
     weights = {tensor.name for tensor in model.graph.initializer}
     inputs = [tensor for tensor in model.graph.input if tensor.name not in weights]
-    has_batches = max_batch_size > 0 and all(read_shape(tensor)[:1] == [-1] for tensor in [*inputs, *model.graph.output])
+    has_batches = max_batch_size > 0 and all(
+        read_shape(tensor)[:1] == [-1] for tensor in [*inputs, *model.graph.output]
+    )
     outputs = [describe_tensor(tensor, has_batches) for tensor in model.graph.output]
     outputs[0] += ' label_filename: "classes.txt"'
     lines = [

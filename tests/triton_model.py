@@ -1,4 +1,7 @@
-"""The model.py with which Triton's Python backend runs the model.onnx beside it.  Only Triton imports it."""
+"""The model.py with which Triton's Python backend runs the model.onnx beside it.
+
+Only Triton imports it.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,8 @@ import os
 import sys
 from pathlib import Path
 
-# The Python in Triton ignores this variable.  With another numpy than its own, all outputs are empty.
+# The Python in Triton ignores this variable. With another numpy than its own, all outputs are
+# empty.
 sys.path.insert(0, os.environ["PYTHONPATH"])
 
 import onnxruntime
@@ -29,4 +33,6 @@ class TritonPythonModel:
                 inputs[name] = values.copy()
                 inputs[name].flat = [text.decode() for text in values.flat]
         names = [output.name for output in self._session.get_outputs()]
-        return triton.InferenceResponse(list(map(triton.Tensor, names, self._session.run(names, inputs))))
+        return triton.InferenceResponse(
+            list(map(triton.Tensor, names, self._session.run(names, inputs)))
+        )

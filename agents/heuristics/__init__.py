@@ -1,4 +1,7 @@
-"""Heuristic policies.  They are baselines for learned ones, and the queue price replaces a learned policy that cannot decide.
+"""Heuristic policies.
+
+They are baselines for learned ones, and the queue price replaces a learned policy that cannot
+decide.
 
 To add one, write a module like `greedy.py` and enter its class in HEURISTICS.
 """
@@ -24,7 +27,9 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, remove_tuning
 
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
-"""Makes a policy from two cost models: one of all valid decisions, and one of the action set (the learned policy's candidates)."""
+"""Makes a policy from two cost models: one of all valid decisions, and one of the action set (the
+learned policy's candidates).
+"""
 
 HEURISTICS: dict[str, HeuristicFactory] = {
     "bandwidth-threshold": lambda _, action_set: BandwidthThreshold(action_set),
@@ -45,7 +50,10 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "random": lambda _, action_set: RandomChoice(action_set),
     "receding-horizon": lambda _, action_set: RecedingHorizon(action_set),
 }
-"""Name -> factory.  The published methods choose among all partition points, also those outside the action set."""
+"""Name -> factory.
+
+The published methods choose among all partition points, also those outside the action set.
+"""
 
 ONE_SERVER: dict[str, Callable[[CostModel, Server], Policy]] = {
     "dads": Dads,
@@ -53,4 +61,7 @@ ONE_SERVER: dict[str, Callable[[CostModel, Server], Policy]] = {
     "mu-linucb": MuLinUCB,
     "neurosurgeon": Neurosurgeon,
 }
-"""The published methods that know one server.  HEURISTICS gives them the edge, and a comparison gives them their best one."""
+"""The published methods that know one server.
+
+HEURISTICS gives them the edge, and a comparison gives them their best one.
+"""

@@ -1,16 +1,21 @@
-"""Bandits: rules that learn from outcomes which decisions are good, and begin anew in every episode.
+"""Bandits: rules that learn from outcomes which decisions are good, and begin anew in every
+episode.
 
-Both describe a decision by a vector x, its context.  Ridge regression gives an estimate x'theta with the uncertainty sqrt(x' A^-1 x),
-where A is the ridge plus the sum of x x' so far.  They subtract the uncertainty, and so try decisions that may be better than they look:
+Both describe a decision by a vector x, its context. Ridge regression gives an estimate x'theta with
+the uncertainty sqrt(x' A^-1 x), where A is the ridge plus the sum of x x' so far. They subtract the
+uncertainty, and so try decisions that may be better than they look:
 
-    linucb       queue price + learned correction of the predicted cost - alpha * uncertainty, over the learned policy's candidates.
-                 x is the features of the candidate.
-    mu-linucb    device time + learned delay after the device - alpha * sqrt(1 - L) * uncertainty, over the cuts of the full model.
-                 At regular intervals the device alone may not be chosen, because it teaches nothing about the rest.
+    linucb       queue price + learned correction of the predicted cost - alpha * uncertainty, over
+                 the learned policy's candidates. x is the features of the candidate.
+    mu-linucb    device time + learned delay after the device - alpha * sqrt(1 - L) * uncertainty,
+                 over the cuts of the full model. At regular intervals the device alone may not be
+                 chosen, because it teaches nothing about the rest.
 
-Sources: Li, Chu, Langford, Schapire, "A contextual-bandit approach to personalized news article recommendation", WWW 2010 (LinUCB);
-Zhang, Chen, Xu, "Autodidactic Neurosurgeon" (ANS), WWW 2021 (muLinUCB).  ANS describes the part after the cut by its operations, here it
-is described by its server time, number of stages and bytes.  ANS explores less on key frames of a video; here no request is a key frame.
+Sources: Li, Chu, Langford, Schapire, "A contextual-bandit approach to personalized news article
+recommendation", WWW 2010 (LinUCB); Zhang, Chen, Xu, "Autodidactic Neurosurgeon" (ANS), WWW 2021
+(muLinUCB). ANS describes the part after the cut by its operations, here it is described by its
+server time, number of stages and bytes. ANS explores less on key frames of a video; here no request
+is a key frame.
 """
 
 from __future__ import annotations
@@ -53,7 +58,7 @@ class LinearEstimate:
 
 
 class Bandit:
-    """Base of both bandits.  It remembers the context of each request until its outcome arrives."""
+    """Base of both bandits. It remembers the context of each request until its outcome arrives."""
 
     def __init__(self, name: str, cost_model: CostModel, size: int, ridge: float) -> None:
         self.name = name
@@ -68,14 +73,24 @@ class Bandit:
         self.open: dict[int, tuple[int, FloatArray, float]] = {}
         """Request id -> index of the decision, its context, and the known part of its value."""
 
-    def take(self, observation: Observation, values: FloatArray, allowed: FloatArray, xs: FloatArray, known: FloatArray) -> Decision:
+    def take(
+        self,
+        observation: Observation,
+        values: FloatArray,
+        allowed: FloatArray,
+        xs: FloatArray,
+        known: FloatArray,
+    ) -> Decision:
         """Choose the allowed decision with the least of `values` [D], and remember its context.
 
-        `xs` [D, size]: the contexts.  `known` [D]: the part of the outcome that is predicted.  `observe` learns only the rest.
+        `xs` [D, size]: the contexts. `known` [D]: the part of the outcome that is predicted.
+        `observe` learns only the rest.
         """
         best = int(np.where(allowed, values, np.inf).argmin())
         if not (allowed[best] and np.isfinite(values[best])):
-            raise NoDecision(f"{self.name} has no allowed decision for request {observation.request_id}")
+            raise NoDecision(
+                f"{self.name} has no allowed decision for request {observation.request_id}"
+            )
         self.open[observation.request_id] = best, xs[best], float(known[best])
         return self.cost_model.decisions[best]
 
@@ -98,25 +113,44 @@ class LinUCB(Bandit):
         timeline = self._predictor.run(RawState.from_observation(observation))
         predicted = timeline.cost[:, 0].copy()
         with_queues = self._predictor.compute_queue_cost(timeline)[:, 0]
-        xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)  # [D, size], with a leading 1 for the intercept
-        values = with_queues + self.estimate.mean(xs) - self.ALPHA * self.estimate.compute_uncertainty(xs)
+
+        # [D, size], with a leading 1 for the intercept.
+        xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)
+        values = (
+            with_queues
+            + self.estimate.mean(xs)
+            - self.ALPHA * self.estimate.compute_uncertainty(xs)
+        )
         return self.take(observation, values, features.mask[0], xs, predicted)
 
     def observe(self, outcome: Outcome) -> None:
-        """Learn the difference between cost and prediction.  A prediction counts as wrong with the decision's expected error."""
+        """Learn the difference between cost and prediction.
+
+        A prediction counts as wrong with the decision's expected error.
+        """
         if (remembered := self.open.pop(outcome.request_id, None)) is not None:
             decided, x, predicted = remembered
-            cost = float(price(self.cost_model.objective, OutcomeQuantities(outcome, float(self._error[decided]))))
+            cost = float(
+                price(
+                    self.cost_model.objective,
+                    OutcomeQuantities(outcome, float(self._error[decided])),
+                )
+            )
             self.estimate.add(x, cost - predicted)
 
 
 class MuLinUCB(Bandit):
-    """muLinUCB, which learns the part of the latency that is spent outside the device, in units of the deadline."""
+    """muLinUCB, which learns the part of the latency that is spent outside the device, in units of
+    the deadline.
+    """
 
     NOISE = 0.05
     DELTA = 0.1
     HORIZON = 200
-    """The first guess of an episode's number of requests.  The guess doubles whenever the episode is longer."""
+    """The first guess of an episode's number of requests.
+
+    The guess doubles whenever the episode is longer.
+    """
     MU = 0.25
     """Every horizon^MU requests, rounded up, one must leave the device if it can."""
     IMPORTANCE = 0.2
@@ -127,9 +161,15 @@ class MuLinUCB(Bandit):
         model = select_single_cuts(decisions, (last,), server, "mu-linucb")
         cuts = Cuts(model)
         sent = model.mean("uplink_bytes")
-        stages = np.array([model.exit_ends[decision.exit] - decision.cuts[0] for decision in model.decisions])
+        stages = np.array(
+            [model.exit_ends[decision.exit] - decision.cuts[0] for decision in model.decisions]
+        )
         described = np.column_stack([cuts.edge_s + cuts.cloud_s, stages, sent, cuts.leaves_device])
-        self._xs = described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])  # lengths up to 1
+
+        # Lengths up to 1.
+        self._xs = (
+            described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])
+        )
         self._device = cuts.device_s[:, 0] / model.deadline_s
         self._leaves = cuts.leaves_device[:, 0]
         self._predictor = Predictor(model)
@@ -146,11 +186,23 @@ class MuLinUCB(Bandit):
         self._num_requests += 1
         self._horizon *= 2 if self._num_requests > self._horizon else 1
         allowed = self._predictor.find_allowed(RawState.from_observation(observation))[0]
-        if self._num_requests % math.ceil(self._horizon**self.MU) == 0 and (allowed & self._leaves).any():
+        if (
+            self._num_requests % math.ceil(self._horizon**self.MU) == 0
+            and (allowed & self._leaves).any()
+        ):
             allowed = allowed & self._leaves
+
         alpha = 1 + self.NOISE * math.sqrt(self._size * math.log((1 + self._horizon) / self.DELTA))
-        optimism = alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.compute_uncertainty(self._xs)
-        return self.take(observation, self._device + self.estimate.mean(self._xs) - optimism, allowed, self._xs, self._device)
+        optimism = (
+            alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.compute_uncertainty(self._xs)
+        )
+        return self.take(
+            observation,
+            self._device + self.estimate.mean(self._xs) - optimism,
+            allowed,
+            self._xs,
+            self._device,
+        )
 
     def observe(self, outcome: Outcome) -> None:
         """Learn the delay after the device, if the request left it."""

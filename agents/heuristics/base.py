@@ -1,6 +1,7 @@
 """The base of rules without memory, which decide one request or many at once.
 
-In shapes, D is the number of decisions and N that of requests.  A `RawState` has the observations of N requests as arrays.
+In shapes, D is the number of decisions and N that of requests. A `RawState` has the observations of
+N requests as arrays.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from drlctl.runtime.messages import TIERS, Decision, Observation
 
 
 class Heuristic(ABC):
-    """Takes the decision with the least value, among the allowed ones that pruning.py leaves.  A subclass computes the values.
+    """Takes the decision with the least value, among the allowed ones that pruning.py leaves.
+
+    A subclass computes the values.
 
     Use one instance per thread, because the predictor reuses its buffers.
     """
@@ -39,14 +42,22 @@ class Heuristic(ABC):
         """Does nothing, because the rule is deterministic."""
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
-        """Indices [N] of the decisions, the first if several are equal.  Raises NoDecision if a request has none."""
+        """Indices [N] of the decisions, the first if several are equal.
+
+        Raises NoDecision if a request has none.
+        """
         values = self._mask_values(raw)
         if not np.isfinite(values.min(axis=0)).all():
-            raise NoDecision(f"{self.name} has no decision, because none of {len(self.decisions)} is allowed and has a finite value")
+            raise NoDecision(
+                f"{self.name} has no decision, because none of {len(self.decisions)} is allowed and"
+                " has a finite value"
+            )
         return values.argmin(axis=0)
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        return np.where(self.pruning.find_unpruned(raw, self.predictor.run(raw)), self.values(raw), np.inf)
+        return np.where(
+            self.pruning.find_unpruned(raw, self.predictor.run(raw)), self.values(raw), np.inf
+        )
 
     def decide(self, observation: Observation) -> Decision:
         """The choice for one request."""
@@ -54,36 +65,60 @@ class Heuristic(ABC):
 
 
 class Cuts:
-    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on the machines and links, without queues."""
+    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on the
+    machines and links, without queues.
+    """
 
     def __init__(self, cost_model: CostModel) -> None:
-        self.device_s, self.edge_s, self.cloud_s = (cost_model.mean(f"{tier}_s")[:, None] for tier in TIERS)
+        self.device_s, self.edge_s, self.cloud_s = (
+            cost_model.mean(f"{tier}_s")[:, None] for tier in TIERS
+        )
         """[D, 1]"""
-        self.leaves_device = np.array([[d.cuts[0] < cost_model.exit_ends[d.exit]] for d in cost_model.decisions])
+        self.leaves_device = np.array(
+            [[d.cuts[0] < cost_model.exit_ends[d.exit]] for d in cost_model.decisions]
+        )
         """bool [D, 1]"""
         links = ("uplink_bytes", "wan_bytes")
         self._bytes = np.array([cost_model.mean(link) for link in links])[:, :, None]
-        self._per_file_byte = np.array([cost_model.mixture @ cost_model.per_file_byte[link] for link in links])[:, :, None]
-        """[2, D, 1] further bytes on each link for each byte by which an image file is larger than the mean."""
+        self._per_file_byte = np.array(
+            [cost_model.mixture @ cost_model.per_file_byte[link] for link in links]
+        )[:, :, None]
+        """[2, D, 1] further bytes on each link for each byte by which an image file is larger than
+        the mean.
+        """
         self._mean_file_bytes = cost_model.mean_input_bytes
 
     def estimate_stages_s(self, raw: RawState) -> FloatArray:
         """[5, D, N] the times on device, edge, cloud, uplink and WAN."""
         edge_factor, device_factor = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
         scale = 1.0 if raw.input_scale is None else raw.input_scale
-        computing_s = self.device_s * (device_factor * scale), self.edge_s * (edge_factor * scale), self.cloud_s * scale
+        computing_s = (
+            self.device_s * (device_factor * scale),
+            self.edge_s * (edge_factor * scale),
+            self.cloud_s * scale,
+        )
         return np.stack(np.broadcast_arrays(*computing_s, *self._estimate_sending_s(raw)))
 
     def _estimate_sending_s(self, raw: RawState) -> FloatArray:
-        """[2, D, N] the times on uplink and WAN at their estimated rates.  An image file counts with its actual size."""
+        """[2, D, N] the times on uplink and WAN at their estimated rates.
+
+        An image file counts with its actual size.
+        """
         scale = 1.0 if raw.input_scale is None else raw.input_scale
         input_bytes = raw.input_bytes
         if input_bytes is None:
             more_bytes = 0.0
         else:
-            more_bytes = self._per_file_byte * (input_bytes - scale * self._mean_file_bytes) * (input_bytes > 0)
+            more_bytes = (
+                self._per_file_byte
+                * (input_bytes - scale * self._mean_file_bytes)
+                * (input_bytes > 0)
+            )
+
         rates_bytes_per_s = np.array([[raw.uplink_rate_bytes_per_s], [raw.wan_rate_bytes_per_s]])
-        return (scale * self._bytes + more_bytes) / np.maximum(rates_bytes_per_s, SLOWEST_BYTES_PER_S)
+        return (scale * self._bytes + more_bytes) / np.maximum(
+            rates_bytes_per_s, SLOWEST_BYTES_PER_S
+        )
 
 
 SLOWEST_BYTES_PER_S = 1.0

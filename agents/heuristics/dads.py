@@ -1,14 +1,17 @@
-"""DADS: the cut between the device and a server with the least latency at light load, and with the highest throughput at heavy load.
+"""DADS: the cut between the device and a server with the least latency at light load, and with the
+highest throughput at heavy load.
 
-Source: Hu, Bao, Wang, Liu, "Dynamic adaptive DNN surgery for inference acceleration on the edge", INFOCOM 2019.  With the stage times
-T_device, T_link = D / B and T_server of a cut, and requests arriving at rate Q,
+Source: Hu, Bao, Wang, Liu, "Dynamic adaptive DNN surgery for inference acceleration on the edge",
+INFOCOM 2019. With the stage times T_device, T_link = D / B and T_server of a cut, and requests
+arriving at rate Q,
 
     light load    min  T_device + T_link + T_server                   if its longest stage is shorter than 1 / Q
     heavy load    min  max(T_device, T_link, T_server)                otherwise
 
-The paper finds both by minimum cuts of the network's graph.  Stages here are a chain, in which every cut is one partition point, so
-the minimum over the partition points is the exact minimum cut.  As in the paper, only the full model is used, and queues are ignored.
-On the way to the cloud, each of the two links is a stage.
+The paper finds both by minimum cuts of the network's graph. Stages here are a chain, in which every
+cut is one partition point, so the minimum over the partition points is the exact minimum cut. As in
+the paper, only the full model is used, and queues are ignored. On the way to the cloud, each of the
+two links is a stage.
 """
 
 from __future__ import annotations

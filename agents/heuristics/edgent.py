@@ -1,15 +1,18 @@
-"""Edgent: the deepest exit that meets the deadline, with the partition point of least latency at the current bandwidth.
+"""Edgent: the deepest exit that meets the deadline, with the partition point of least latency at
+the current bandwidth.
 
-Source: Li, Zhou, Chen, "Edge Intelligence: On-Demand Deep Learning Model Co-Inference with Device-Edge
-Synergy", MECOMM 2018, algorithm 1 (static configuration).  For exits i from the deepest to the first
+Source: Li, Zhou, Chen, "Edge Intelligence: On-Demand Deep Learning Model Co-Inference with
+Device-Edge Synergy", MECOMM 2018, algorithm 1 (static configuration). For exits i from the deepest
+to the first
 
     p* = argmin_p A_{i,p};  if A_{i,p*} <= t_req: take (i, p*)          A = T_device + T_server + D_p / B
 
-and if no exit meets t_req, the least A of all (the paper returns nothing).  Layers before the partition point run on the device here,
-and on the edge in the paper.  As in the paper, A is computed from measured layer times and bandwidth, without queues.
+and if no exit meets t_req, the least A of all (the paper returns nothing). Layers before the
+partition point run on the device here, and on the edge in the paper. As in the paper, A is computed
+from measured layer times and bandwidth, without queues.
 
-`edgent-extended` applies the same rule to every candidate of the learned policy: the most accurate one that meets the deadline, with
-latencies that include queues.
+`edgent-extended` applies the same rule to every candidate of the learned policy: the most accurate
+one that meets the deadline, with latencies that include queues.
 """
 
 from __future__ import annotations
@@ -47,9 +50,15 @@ class EdgentExtended(Heuristic):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for the expected error in percent."""
-        return rank_in_time_first(self.predictor.run(raw).latency_s, raw.deadline_s, 100 * self._error)
+        return rank_in_time_first(
+            self.predictor.run(raw).latency_s, raw.deadline_s, 100 * self._error
+        )
 
 
-def rank_in_time_first(latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray) -> FloatArray:
-    """Values [D, N] that rank decisions: those in time by `penalty` [D, 1] <= 100 and then latency, followed by late ones by latency."""
+def rank_in_time_first(
+    latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray
+) -> FloatArray:
+    """Values [D, N] that rank decisions: those in time by `penalty` [D, 1] <= 100 and then latency,
+    followed by late ones by latency.
+    """
     return latency_s + MAX_SECONDS * np.where(latency_s <= deadline_s, penalty, 1000.0)

@@ -1,16 +1,18 @@
-"""Neurosurgeon: one partition point between the device and a server, by least predicted latency at the current bandwidth.
+"""Neurosurgeon: one partition point between the device and a server, by least predicted latency at
+the current bandwidth.
 
-Source: Kang et al., "Neurosurgeon", ASPLOS 2017, algorithm 1, latency mode.  For candidates j = 0..N (0: all
-on the server, N: all on the device)
+Source: Kang et al., "Neurosurgeon", ASPLOS 2017, algorithm 1, latency mode. For candidates j = 0..N
+(0: all on the server, N: all on the device)
 
     j* = argmin_j  sum_{i<=j} TM_i  +  TU_j  +  sum_{i>j} TC_i(K)        TU_j = D_j / B,  TU_N = 0
 
-with B the current bandwidth and K the server's load, which it reports in reply to periodic pings.  Here the server is a FIFO
-queue, and K is its backlog in seconds: sum TC_i(K) = K + sum TC_i.
-As in the paper, only the full model is used, and the device's queue, the link's queue and round trips are ignored.
+with B the current bandwidth and K the server's load, which it reports in reply to periodic pings.
+Here the server is a FIFO queue, and K is its backlog in seconds: sum TC_i(K) = K + sum TC_i. As in
+the paper, only the full model is used, and the device's queue, the link's queue and round trips are
+ignored.
 
-`neurosurgeon-extended` also ignores the queues of device and links, but has every candidate of the learned policy, and minimises the
-predicted cost.
+`neurosurgeon-extended` also ignores the queues of device and links, but has every candidate of the
+learned policy, and minimises the predicted cost.
 """
 
 from __future__ import annotations
@@ -32,14 +34,19 @@ class Neurosurgeon(Heuristic):
 
     def __init__(self, decisions: CostModel, server: Server = "edge") -> None:
         last = len(decisions.exit_ends) - 1
-        super().__init__("neurosurgeon", select_single_cuts(decisions, (last,), server, "neurosurgeon"))
+        super().__init__(
+            "neurosurgeon", select_single_cuts(decisions, (last,), server, "neurosurgeon")
+        )
         self._cuts = Cuts(self.cost_model)
         self._backlog_row = ROW[f"{server}_backlog_s"]
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted latencies."""
         cuts = self._cuts
-        return cuts.estimate_stages_s(raw).sum(axis=0) + cuts.leaves_device * raw.matrix[self._backlog_row]
+        return (
+            cuts.estimate_stages_s(raw).sum(axis=0)
+            + cuts.leaves_device * raw.matrix[self._backlog_row]
+        )
 
 
 class NeurosurgeonExtended(Greedy):

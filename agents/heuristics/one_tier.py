@@ -1,4 +1,6 @@
-"""Device-only, edge-only and cloud-only: the full fp32 model runs on one tier, which gets the raw input."""
+"""Device-only, edge-only and cloud-only: the full fp32 model runs on one tier, which gets the raw
+input.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +10,20 @@ from drlctl.runtime.messages import Tier
 
 
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
-    """The policy `<tier>-only`.  It sends an image in the fastest accurate format.  Raises InvalidDecision if the tier cannot run it."""
+    """The policy `<tier>-only`.
+
+    It sends an image in the fastest accurate format. Raises InvalidDecision if the tier cannot run
+    it.
+    """
     name = f"{tier}-only"
     last = len(cost_model.exit_ends) - 1
     end = cost_model.exit_ends[last]
     cuts = {"device": (end, end), "edge": (0, end), "cloud": (0, 0)}[tier]
-    plain = select(cost_model, lambda d, _: is_plain(d) and d.exit == last and d.cuts == cuts, name)[0]
+    plain = select(
+        cost_model, lambda d, _: is_plain(d) and d.exit == last and d.cuts == cuts, name
+    )[0]
     formats = cost_model.restrict(list_accurate_formats(cost_model, plain))
-    seconds = formats.mean("device_s") + formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
+    seconds = (
+        formats.mean("device_s") + formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
+    )
     return Static(name, formats.decisions[int(seconds.argmin())])

@@ -11,7 +11,9 @@ from drlctl.runtime.core.admission import USABLE_SLACK
 
 
 class OffloadUnlessFull(Heuristic):
-    """Takes the cheapest offload that is predicted to be on time, with the reserve of admission control; else the cheapest candidate."""
+    """Takes the cheapest offload that is predicted to be on time, with the reserve of admission
+    control; else the cheapest candidate.
+    """
 
     def __init__(self, action_set: CostModel) -> None:
         super().__init__("offload-unless-full", action_set)

@@ -1,13 +1,14 @@
 """Rules of thumb with which heuristics discard allowed decisions.
 
-They are those of the action mask (envs/cost/advice.py), and two more.
-A *blocking* decision occupies a busy device on which every request must begin, so that the link and the server run idle.
+They are those of the action mask (envs/cost/advice.py), and two more. A *blocking* decision
+occupies a busy device on which every request must begin, so that the link and the server run idle.
 A *hopeless* decision is far more likely to miss its deadline than the cheapest one.
 
 All arrays are [D, N], for D decisions and N requests.
 
-Source of the rule against blocking: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery for inference acceleration on the
-edge", INFOCOM 2019. The constants were set by hand, on 32 simulated scenarios and the row `private` of benchmarks.serving.busy_site.
+Source of the rule against blocking: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery
+for inference acceleration on the edge", INFOCOM 2019. The constants were set by hand, on 32
+simulated scenarios and the row `private` of benchmarks.serving.busy_site.
 """
 
 from __future__ import annotations
@@ -21,9 +22,13 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.core.admission import USABLE_SLACK
 
 HOPELESS = 0.5
-"""A decision is hopeless if its probability of a miss is this much higher than that of the cheapest one."""
+"""A decision is hopeless if its probability of a miss is this much higher than that of the cheapest
+one.
+"""
 EQUALLY_GOOD = 0.02
-"""Decisions are equally good if their costs without latency and misses differ by less than this share of a miss."""
+"""Decisions are equally good if their costs without latency and misses differ by less than this
+share of a miss.
+"""
 HEAVY_LOAD = 0.5
 """The load is heavy for a decision that would take more than this share of the device's time."""
 MAX_OTHERS_LOAD = 0.1
@@ -48,8 +53,12 @@ class Pruning:
         kept = allowed & ~self._advice.find_detours(allowed, timeline, other_cost)
 
         if self._model.always_starts_on_device and raw.contention is None:
-            can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
-            in_misses = np.where(kept & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan)
+            can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (
+                raw.deadline_s + raw.waited_s
+            )
+            in_misses = np.where(
+                kept & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan
+            )
             kept &= ~self._find_blocking(timeline, in_misses)
         kept = self._predictor.drop_overloading(kept, timeline)
 
@@ -58,19 +67,29 @@ class Pruning:
         return kept
 
     def _find_blocking(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
-        """Under heavy load, a decision may not occupy the device for longer than the equally good one with the highest throughput.
+        """Under heavy load, a decision may not occupy the device for longer than the equally good
+        one with the highest throughput.
 
         `other_cost` is in misses, and NaN for a decision that is no alternative.
         """
         state = timeline.inputs
         link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
         device_s = self._occupancy.find_load_s("device", state)
-        bottleneck_s = self._occupancy.find_bottleneck_s(state, link_s + np.sign(link_s) * state.uplink_overdue_s) + TIE_BREAK * device_s
+        bottleneck_s = (
+            self._occupancy.find_bottleneck_s(
+                state, link_s + np.sign(link_s) * state.uplink_overdue_s
+            )
+            + TIE_BREAK * device_s
+        )
         is_as_good = other_cost[:, None] <= other_cost + EQUALLY_GOOD  # [D, D, N]
         fastest = np.where(is_as_good, bottleneck_s[:, None], np.inf).argmin(axis=0)
-        is_long = device_s > np.maximum(np.take_along_axis(device_s, fastest, axis=0), HEAVY_LOAD * state.mean_gap_s)
+        is_long = device_s > np.maximum(
+            np.take_along_axis(device_s, fastest, axis=0), HEAVY_LOAD * state.mean_gap_s
+        )
 
         # The throughput of a server is unknown if it has other work.
-        is_own = (state.mean_neighbours_load < MAX_OTHERS_LOAD) & ((state["edge_num_own"] > 0) | (state["edge_left"] == 0))
+        is_own = (state.mean_neighbours_load < MAX_OTHERS_LOAD) & (
+            (state["edge_num_own"] > 0) | (state["edge_left"] == 0)
+        )
         blocks: BoolArray = is_long & is_own & ~np.isnan(other_cost)
         return blocks

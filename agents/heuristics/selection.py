@@ -1,7 +1,9 @@
-"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with one fixed decision.
+"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with
+one fixed decision.
 
-A cost model lists decisions with their times, bytes and errors.  A decision's `cuts` (p, q) put the stages before p on the device, those
-from p to q on the edge, and the rest in the cloud.  Its `exit` says where the network stops.
+A cost model lists decisions with their times, bytes and errors. A decision's `cuts` (p, q) put the
+stages before p on the device, those from p to q on the edge, and the rest in the cloud. Its `exit`
+says where the network stops.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ Server = Literal["edge", "cloud"]
 FULL_VARIANT = "fp32"
 """The only variant that the published heuristics and the static policies use."""
 MAX_ACCURACY_LOSS = 0.01
-"""The published heuristics and the static policies send an image only in formats that reduce the accuracy by at most this."""
+"""The published heuristics and the static policies send an image only in formats that reduce the
+accuracy by at most this.
+"""
 
 
 class Static:
@@ -47,21 +51,35 @@ class Static:
         return self.decision
 
 
-def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: str) -> tuple[Decision, ...]:
-    """The decisions for which `keep(decision, end)` is true, `end` being the number of stages up to the decision's exit.
+def select(
+    cost_model: CostModel, keep: Callable[[Decision, int], bool], what: str
+) -> tuple[Decision, ...]:
+    """The decisions for which `keep(decision, end)` is true, `end` being the number of stages up to
+    the decision's exit.
 
-    Raises InvalidDecision when there is none.  `what` describes them in its message.
+    Raises InvalidDecision when there is none. `what` describes them in its message.
     """
-    found = tuple(decision for decision in cost_model.decisions if keep(decision, cost_model.exit_ends[decision.exit]))
+    found = tuple(
+        decision
+        for decision in cost_model.decisions
+        if keep(decision, cost_model.exit_ends[decision.exit])
+    )
     if not found:
-        raise InvalidDecision(f"none of the {cost_model.num_decisions} decisions for model {cost_model.model!r} is suitable for {what}")
+        raise InvalidDecision(
+            f"none of the {cost_model.num_decisions} decisions for model {cost_model.model!r} is"
+            f" suitable for {what}"
+        )
     return found
 
 
-def select_single_cuts(cost_model: CostModel, exits: Sequence[int], server: Server, name: str) -> CostModel:
-    """The cost model restricted to fp32 decisions for these exits with a single cut, between the device and `server`.
+def select_single_cuts(
+    cost_model: CostModel, exits: Sequence[int], server: Server, name: str
+) -> CostModel:
+    """The cost model restricted to fp32 decisions for these exits with a single cut, between the
+    device and `server`.
 
-    An image can be sent in every accurate format.  Raises InvalidDecision, with the policy's `name`, if there is no such decision.
+    An image can be sent in every accurate format. Raises InvalidDecision, with the policy's `name`,
+    if there is no such decision.
     """
 
     def is_suitable(decision: Decision, end: int) -> bool:
@@ -69,24 +87,40 @@ def select_single_cuts(cost_model: CostModel, exits: Sequence[int], server: Serv
         return is_plain(decision) and decision.exit in exits and decision.cuts[1] == edge_stop
 
     found = select(cost_model, is_suitable, f"{name} (fp32, one cut between device and {server})")
-    return cost_model.restrict([each for decision in found for each in list_accurate_formats(cost_model, decision)])
+    return cost_model.restrict(
+        [each for decision in found for each in list_accurate_formats(cost_model, decision)]
+    )
 
 
 def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
-    """The decision `plain` in each image format that loses at most MAX_ACCURACY_LOSS of accuracy, including the unchanged image.
+    """The decision `plain` in each image format that loses at most MAX_ACCURACY_LOSS of accuracy,
+    including the unchanged image.
 
-    The published heuristics have no codecs.  Without this choice they would send much more than a learned policy.
+    The published heuristics have no codecs. Without this choice they would send much more than a
+    learned policy.
     """
     # Once the device has computed a stage, it sends no image.
     if plain.cuts[0] > 0:
         return [plain]
-    codecs = dict.fromkeys(decision.codec for decision in cost_model.decisions if is_for_images(decision.codec))
+    codecs = dict.fromkeys(
+        decision.codec for decision in cost_model.decisions if is_for_images(decision.codec)
+    )
     encoded = [replace(plain, codec=codec) for codec in codecs]
-    options = cost_model.restrict([plain, *(decision for decision in encoded if decision in cost_model)])
+    options = cost_model.restrict(
+        [plain, *(decision for decision in encoded if decision in cost_model)]
+    )
     error = options.mean("expected_error")
-    return [decision for decision, each in zip(options.decisions, error, strict=True) if each <= error[0] + MAX_ACCURACY_LOSS]
+    return [
+        decision
+        for decision, each in zip(options.decisions, error, strict=True)
+        if each <= error[0] + MAX_ACCURACY_LOSS
+    ]
 
 
 def is_plain(decision: Decision) -> bool:
     """Whether the decision is for fp32 without codec, early exit and cascade."""
-    return decision.variant == FULL_VARIANT and decision.codec == "identity" and not (decision.early_exit or decision.first)
+    return (
+        decision.variant == FULL_VARIANT
+        and decision.codec == "identity"
+        and not (decision.early_exit or decision.first)
+    )

@@ -1,6 +1,7 @@
 """Rules that choose tau, the local steps per round of a training job, from what a device observes.
 
-agents/tuning/tau_rules.py finds their constants.  Fixed and adaptive tau need no controller (runtime/training/tau/control.py).
+agents/tuning/tau_rules.py finds their constants. Fixed and adaptive tau need no controller
+(runtime/training/tau/control.py).
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ class TauControl(NamedTuple):
 
     spec: TauSpec
     rule: TauRule | None = None
-    """The rule that decides tau after the first round; None if the server or the policy for requests decides it."""
+    """The rule that decides tau after the first round.
+
+    It is None if the server or the policy for requests decides it.
+    """
 
     def __str__(self) -> str:
         spec = self.spec
@@ -33,14 +37,18 @@ class TauControl(NamedTuple):
 
 
 class DecreasingTau:
-    """AdaComm: tau falls with the root of the loss.  It changes every `interval_s`, and is halved if the loss has not fallen enough.
+    """AdaComm: tau falls with the root of the loss.
+
+    It changes every `interval_s`, and is halved if the loss has not fallen enough.
 
     Its results are rounded to the nearest of the job's `taus`.
-    Source: Wang, Joshi, "Adaptive communication strategies to achieve the best error-runtime trade-off in local-update SGD", MLSys 2019,
-    equations 17 and 18.
+    Source: Wang, Joshi, "Adaptive communication strategies to achieve the best error-runtime
+    trade-off in local-update SGD", MLSys 2019, equations 17 and 18.
     """
 
-    def __init__(self, taus: tuple[int, ...], first_tau: int, initial_loss: float, interval_s: float) -> None:
+    def __init__(
+        self, taus: tuple[int, ...], first_tau: int, initial_loss: float, interval_s: float
+    ) -> None:
         self._taus = np.array(taus)
         self._first_tau = first_tau
         self._initial_loss = initial_loss
@@ -54,13 +62,20 @@ class DecreasingTau:
         self._num_rounds, self._waited_s = np.zeros((2, 1))
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """The next tau of each of N episodes, [N].  Rounds that pass without an observation are assumed as long as the last one."""
+        """The next tau of each of N episodes, [N].
+
+        Rounds that pass without an observation are assumed as long as the last one.
+        """
         assert raw.job is not None, "a rule for tau needs a training job"
-        num_rounds, last_round_s, loss = (raw.job[JOB_ROW[name]] for name in ("num_rounds", "last_round_s", "loss"))
+        num_rounds, last_round_s, loss = (
+            raw.job[JOB_ROW[name]] for name in ("num_rounds", "last_round_s", "loss")
+        )
         waited_s = self._waited_s + (num_rounds - self._num_rounds) * last_round_s
         is_over = waited_s >= self._interval_s
         by_loss = np.ceil(self._first_tau * np.sqrt(loss / self._initial_loss))
-        self._tau = np.where(is_over, np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau)), self._tau)
+        self._tau = np.where(
+            is_over, np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau)), self._tau
+        )
         self._waited_s = np.where(is_over, 0.0, waited_s)
         self._num_rounds = num_rounds.copy()
         return _round_taus(self._tau, self._taus)
@@ -84,7 +99,9 @@ class ThresholdTau(NamedTuple):
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The next tau of each of N episodes, [N], by its request rate and uplink rate."""
-        case = 2 * (raw.arrival_rate_per_s > self.busy_per_s) + (raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s)
+        case = 2 * (raw.arrival_rate_per_s > self.busy_per_s) + (
+            raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s
+        )
         return np.array(self.taus)[case]
 
     def __str__(self) -> str:
@@ -98,7 +115,8 @@ class ThresholdTau(NamedTuple):
 class RoundTimeTau(NamedTuple):
     """A tau that grows with the time of a round, so it also follows the links of the other clients.
 
-    It is the one of `taus` that is nearest to factor * (time of a round / time of a local step) ^ power.
+    It is the one of `taus` that is nearest to factor * (time of a round / time of a local step) ^
+    power.
     """
 
     taus: tuple[int, ...]
@@ -110,7 +128,10 @@ class RoundTimeTau(NamedTuple):
         """Does nothing, because the rule has no memory."""
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """The next tau of each of N episodes, [N].  The present round counts if it has already taken longer than the last."""
+        """The next tau of each of N episodes, [N].
+
+        The present round counts if it has already taken longer than the last.
+        """
         assert raw.job is not None, "a rule for tau needs a training job"
         round_s = np.maximum(raw.job[JOB_ROW["last_round_s"]], raw.job[JOB_ROW["since_s"]])
         return _round_taus(self.factor * (round_s / self.step_s) ** self.power, np.array(self.taus))
@@ -121,5 +142,7 @@ class RoundTimeTau(NamedTuple):
 
 def _round_taus(wanted: NDArray[np.float64], taus: NDArray[np.int64]) -> NDArray[np.int64]:
     """The nearest of `taus` to each of `wanted` [N], on a logarithmic scale."""
-    nearest: NDArray[np.int64] = taus[np.abs(np.log(np.maximum(wanted, 1)[:, None] / taus)).argmin(axis=1)]
+    nearest: NDArray[np.int64] = taus[
+        np.abs(np.log(np.maximum(wanted, 1)[:, None] / taus)).argmin(axis=1)
+    ]
     return nearest

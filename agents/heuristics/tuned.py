@@ -1,4 +1,7 @@
-"""Tuned rules as text: a name, a space, and the constants that a simulator has found.  So a device needs no simulator to run them."""
+"""Tuned rules as text: a name, a space, and the constants that a simulator has found.
+
+So a device needs no simulator to run them.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +36,23 @@ def format_tuned(rule: BatchPolicy) -> str:
 
 
 def parse_tuned(text: str, decisions: CostModel, action_set: CostModel) -> BatchPolicy:
-    """The rule in a text from `format_tuned`.  Raises InvalidDecision if its decision is not allowed, MsgspecError for invalid factors."""
+    """The rule in a text from `format_tuned`.
+
+    Raises InvalidDecision if its decision is not allowed, MsgspecError for invalid factors.
+    """
     name, _, constants = text.partition(" ")
     if name == "best-fixed":
-        return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
+        return Static(
+            name, select(decisions, lambda decision, _: decision.label() == constants, text)[0]
+        )
+
     factors = msgspec.json.decode(constants, type=_Factors)
-    return QueuePrice(replace(action_set, queue_factors=factors.queue, fleet_factors=factors.fleet, load_factors=factors.load), name)
+    return QueuePrice(
+        replace(
+            action_set,
+            queue_factors=factors.queue,
+            fleet_factors=factors.fleet,
+            load_factors=factors.load,
+        ),
+        name,
+    )

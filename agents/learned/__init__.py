@@ -1,1 +1,4 @@
-"""A trained policy as data and in use: bundles, their signatures, and the network in numpy.  Needs no torch."""
+"""A trained policy as data and in use: bundles, their signatures, and the network in numpy.
+
+Needs no torch.
+"""

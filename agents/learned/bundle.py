@@ -1,11 +1,13 @@
 """Policy bundles: trained policies as folders with `manifest.json` and `weights.safetensors`.
 
-A bundle is data, and loading it runs no code.  The manifest contains the network's shape, the cost model of the candidate decisions
-(the action set), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
-finiteness of the tensors, and raises InvalidBundle if any is wrong.
+A bundle is data, and loading it runs no code. The manifest contains the network's shape, the cost
+model of the candidate decisions (the action set), digests, and the policy's provenance.
+`load_bundle` checks file sizes, digests, and the names, shapes, dtypes and finiteness of the
+tensors, and raises InvalidBundle if any is wrong.
 
-`save_bundle` is `pack_bundle`, which computes digests and files, and then a write.  `load_bundle` is `read_bundle` and then `open_bundle`,
-which verifies files in memory.  `BundlePolicy` (policy.py) decides with a loaded bundle.
+`save_bundle` is `pack_bundle`, which computes digests and files, and then a write. `load_bundle` is
+`read_bundle` and then `open_bundle`, which verifies files in memory. `BundlePolicy` (policy.py)
+decides with a loaded bundle.
 """
 
 from __future__ import annotations
@@ -34,7 +36,11 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.storage.files import encode_json, open_regular, replace_directory
-from drlctl.runtime.storage.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
+from drlctl.runtime.storage.newer_data import (
+    describe_newer_file,
+    find_unknown_fields,
+    has_unknown_name,
+)
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
@@ -64,7 +70,9 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     hardware: Hardware = Hardware()
     """The machines and links that the policy was trained for."""
     settings_digest: str = ""
-    """SHA-256 of the scenario, the hyperparameters and the other arguments of the training, except its seed; empty: unknown."""
+    """SHA-256 of the scenario, the hyperparameters and the other arguments of the training, except
+    its seed; empty: unknown.
+    """
 
 
 class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,18 +82,27 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     algorithm: Literal["ppo", "dqn"]
     network: NetworkShape
     tau_network: NetworkShape | None = None
-    """Scores the values of tau in `cost_model.job.taus`; None if the policy decides no training job's tau."""
+    """Scores the values of tau in `cost_model.job.taus`.
+
+    It is None if the policy decides no training job's tau.
+    """
     feature_schema: str
     """The features that the network was trained on, from `get_schema`."""
     action_set_digest: str = msgspec.field(name="catalogue_digest")
     cost_model: CostModel
-    """The cost model of the action set.  Its decision k is action k."""
+    """The cost model of the action set. Its decision k is action k."""
     provenance: Provenance
     weights_sha256: str = ""
     scores: dict[str, float] = {}
-    """Policy -> mean cost per request on the same held-out simulated episodes.  `learned` is this bundle's policy."""
+    """Policy -> mean cost per request on the same held-out simulated episodes.
+
+    `learned` is this bundle's policy.
+    """
     digest: str = ""
-    """SHA-256 of this manifest with this field empty.  Only fields that are in the file count, so that later versions can add some."""
+    """SHA-256 of this manifest with this field empty.
+
+    Only fields that are in the file count, so that later versions can add some.
+    """
 
 
 class OutdatedBundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -114,22 +131,37 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     manifest: BundleManifest
     arrays: dict[str, Float32]
-    """Tensors by their names in `NetworkShape.list_tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
+    """Tensors by their names in `NetworkShape.list_tensor_shapes`; those of the tau network are
+    prefixed with TAU_PREFIX.
+    """
     files: BundleFiles | None = None
     """The files as they were read or written; None if the bundle was neither read nor written."""
 
     def replace_cost_model(self, cost_model: CostModel) -> Bundle:
-        """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
+        """The same networks with a cost model of the same decisions, such as one with other speeds.
+
+        The result has no files.
+        """
         return Bundle(manifest=replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
 
     def take_tau_network(self, other: Bundle) -> Bundle:
-        """This bundle's network for requests with the other's network for tau.  Requests are decided as before."""
+        """This bundle's network for requests with the other's network for tau.
+
+        Requests are decided as before.
+        """
         assert other.manifest.tau_network is not None, "the other bundle must decide tau"
         cost_model = replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
         shape = replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
-        arrays = self.arrays | {name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)}
-        # A training job adds fields to the state.  The network for requests gets weights of 0 for them.
-        arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, shape.state_size - self.manifest.network.state_size)])
+        arrays = self.arrays | {
+            name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)
+        }
+
+        # A training job adds fields to the state. The network for requests gets weights of 0 for
+        # them.
+        arrays["state_weight"] = np.pad(
+            arrays["state_weight"],
+            [(0, 0), (0, shape.state_size - self.manifest.network.state_size)],
+        )
         manifest = replace(
             self.manifest,
             cost_model=cost_model,
@@ -148,15 +180,17 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         shape = self.manifest.tau_network
         if shape is None:
             return None
-        return ScoringNetwork(shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()})
+        return ScoringNetwork(
+            shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()}
+        )
 
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
         trained = self.manifest.cost_model.model
         if trained != scenario.model:
             raise InvalidBundle(
-                f"this bundle is for model {trained!r}, the scenario uses model {scenario.model!r}: train one with"
-                f" `drlctl train {scenario.name}`"
+                f"this bundle is for model {trained!r}, the scenario uses model {scenario.model!r}:"
+                f" train one with `drlctl train {scenario.name}`"
             )
 
     def check_version(self, version: str) -> None:
@@ -164,8 +198,10 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         trained = self.manifest.cost_model
         if not trained.fits_version(version):
             raise InvalidBundle(
-                f"the bundle was trained for version {trained.model_version} of {trained.model!r}, got version {version}; train a bundle"
-                f" with `drlctl train --model {trained.model}`, or add the folder of that version with `drlctl models add FOLDER`"
+                f"the bundle was trained for version {trained.model_version} of {trained.model!r},"
+                f" got version {version}; train a bundle with `drlctl train --model"
+                f" {trained.model}`, or add the folder of that version with `drlctl models add"
+                " FOLDER`"
             )
 
     def check_built(self, manifest: Manifest) -> None:
@@ -180,24 +216,32 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         self.check_exits(cost_model.exit_ends)
 
     def check_exits(self, exit_ends: tuple[int, ...]) -> None:
-        """Raise InvalidBundle unless the model's exits are after as many stages as in the bundle's training."""
+        """Raise InvalidBundle unless the model's exits are after as many stages as in the bundle's
+        training.
+        """
         trained = self.manifest.cost_model.exit_ends
         if trained != exit_ends:
             raise InvalidBundle(
-                f"the bundle was trained for a model with exits after {list(trained)} stages, but {self.manifest.cost_model.model!r} was"
-                f" built again and has them after {list(exit_ends)}; train a bundle for it"
+                f"the bundle was trained for a model with exits after {list(trained)} stages, but"
+                f" {self.manifest.cost_model.model!r} was built again and has them after"
+                f" {list(exit_ends)}; train a bundle for it"
             )
 
     def check_action_set(self, digest: str) -> None:
         """Raise InvalidBundle unless the bundle was trained for the action set with this digest."""
         if digest != self.manifest.action_set_digest:
             raise InvalidBundle(
-                f"the bundle was trained for the action set {self.manifest.action_set_digest[:12]}, got {digest[:12]}, "
-                "because the model, its techniques or the objective differ; train a bundle for this scenario"
+                f"the bundle was trained for the action set {self.manifest.action_set_digest[:12]},"
+                f" got {digest[:12]}, because the model, its techniques or the objective differ;"
+                " train a bundle for this scenario"
             )
 
     def compare_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
-        """Warnings, a line each, about another scenario name or other objective weights than in training.  The bundle still works."""
+        """Warnings, a line each, about another scenario name or other objective weights than in
+        training.
+
+        The bundle still works.
+        """
         origin = self.manifest.provenance.scenario
         trained = self.manifest.cost_model.objective
         given = cost_model.objective
@@ -205,20 +249,27 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"]
         else:
             lines = []
+
         for name in given.__struct_fields__:
             before = getattr(trained, name)
             now = getattr(given, name)
             if before != now:
-                lines.append(f"the bundle was trained for objective.{name} = {before:g}, here it is {now:g}")
+                lines.append(
+                    f"the bundle was trained for objective.{name} = {before:g}, here it is {now:g}"
+                )
         return lines
 
     def check_taus(self, job: JobTraits | JobConfig | None) -> None:
-        """Raise InvalidBundle unless the bundle was trained with this job's values of tau, or without a job if there is none."""
-        trained, offered = (each.taus if each is not None else () for each in (self.manifest.cost_model.job, job))
+        """Raise InvalidBundle unless the bundle was trained with this job's values of tau, or
+        without a job if there is none.
+        """
+        trained, offered = (
+            each.taus if each is not None else () for each in (self.manifest.cost_model.job, job)
+        )
         if trained != offered:
             raise InvalidBundle(
-                f"the bundle was trained to decide {_describe_taus(trained)}, this scenario needs {_describe_taus(offered)};"
-                " train a bundle for this scenario"
+                f"the bundle was trained to decide {_describe_taus(trained)}, this scenario needs"
+                f" {_describe_taus(offered)}; train a bundle for this scenario"
             )
 
 
@@ -250,12 +301,12 @@ def save_bundle(bundle: Bundle, path: Path) -> Bundle:
 
 
 def load_bundle(path: Path) -> Bundle:
-    """Read and verify a bundle.  Raises InvalidBundle."""
+    """Read and verify a bundle. Raises InvalidBundle."""
     return open_bundle(read_bundle(path), path)
 
 
 def read_bundle(path: Path) -> BundleFiles:
-    """The files in a bundle's folder, not verified.  Raises InvalidBundle."""
+    """The files in a bundle's folder, not verified. Raises InvalidBundle."""
     return BundleFiles(
         _read(path / MANIFEST_NAME, MAX_MANIFEST_BYTES),
         _read(path / WEIGHTS_NAME, MAX_WEIGHTS_BYTES),
@@ -263,17 +314,26 @@ def read_bundle(path: Path) -> BundleFiles:
 
 
 def open_bundle(files: BundleFiles, path: Path) -> Bundle:
-    """Verify the files of a bundle.  `path` names the bundle in error messages.  Raises InvalidBundle."""
+    """Verify the files of a bundle.
+
+    `path` names the bundle in error messages. Raises InvalidBundle.
+    """
     if len(files.manifest) > MAX_MANIFEST_BYTES:
-        raise InvalidBundle(f"{path / MANIFEST_NAME} has {len(files.manifest)} bytes, at most {MAX_MANIFEST_BYTES} are allowed")
+        raise InvalidBundle(
+            f"{path / MANIFEST_NAME} has {len(files.manifest)} bytes, at most {MAX_MANIFEST_BYTES}"
+            " are allowed"
+        )
+
     manifest, written = _decode_manifest(files.manifest, path)
     _check_manifest(manifest, written, path)
     digest = _sha256(files.weights)
     if digest != manifest.weights_sha256:
         raise InvalidBundle(
-            f"{path / WEIGHTS_NAME} is corrupt or belongs to another bundle: its SHA-256 is {digest[:12]}, the manifest expects "
-            f"{manifest.weights_sha256[:12]}; copy the bundle again"
+            f"{path / WEIGHTS_NAME} is corrupt or belongs to another bundle: its SHA-256 is"
+            f" {digest[:12]}, the manifest expects {manifest.weights_sha256[:12]}; copy the bundle"
+            " again"
         )
+
     arrays = _decode_weights(files.weights, _list_tensor_shapes(manifest), path)
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
@@ -310,9 +370,15 @@ def _read(path: Path, limit: int) -> bytes:
         with open_regular(path, "rb") as file:
             data = file.read(limit + 1)
     except OSError as exc:
-        raise InvalidBundle(f"cannot read {path}: {exc.strerror}; a bundle is a folder with {MANIFEST_NAME} and {WEIGHTS_NAME}") from exc
+        raise InvalidBundle(
+            f"cannot read {path}: {exc.strerror}; a bundle is a folder with {MANIFEST_NAME} and"
+            f" {WEIGHTS_NAME}"
+        ) from exc
+
     if len(data) > limit:
-        raise InvalidBundle(f"{path} grew to more than {limit} bytes while it was read; load it again")
+        raise InvalidBundle(
+            f"{path} grew to more than {limit} bytes while it was read; load it again"
+        )
     return data
 
 
@@ -331,22 +397,31 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
             return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise InvalidBundle(
-            describe_newer_file(where, str(exc)) if has_unknown_name(exc) else f"{where} is not a bundle manifest: {exc}"
+            describe_newer_file(where, str(exc))
+            if has_unknown_name(exc)
+            else f"{where} is not a bundle manifest: {exc}"
         ) from exc
+
     if schema > BUNDLE_SCHEMA:
         raise InvalidBundle(describe_newer_file(where, f"schema {schema} against {BUNDLE_SCHEMA}"))
-    raise InvalidBundle(f"{where} has schema {schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this drlctl")
+    raise InvalidBundle(
+        f"{where} has schema {schema}, expected {BUNDLE_SCHEMA}; train the bundle again with this"
+        " drlctl"
+    )
 
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
     if unknown := find_unknown_fields(manifest, written, skipped={"provenance"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
+
     digest = _hash_manifest(replace(manifest, digest=""), written)
     if digest != manifest.digest:
         raise InvalidBundle(
-            f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
+            f"{where} was changed after it was written: its digest is {digest[:12]}, expected"
+            f" {manifest.digest[:12]}; copy the bundle again"
         )
+
     schema = get_schema(manifest.cost_model)
     num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
@@ -354,20 +429,28 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     if number > int(SCHEMA):
         raise InvalidBundle(describe_newer_file(where, f"features {number} against {SCHEMA}"))
     if manifest.feature_schema != schema:
-        raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train it with this drlctl")
+        raise InvalidBundle(
+            f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema};"
+            " train it with this drlctl"
+        )
+
     job = manifest.cost_model.job
     if _get_sizes(manifest.network) != (num_state, num_candidate):
         raise InvalidBundle(
-            f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its features; train the bundle again"
+            f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its"
+            " features; train the bundle again"
         )
+
     expected = (num_state, len(TAU_FIELDS)) if job is not None else None
     if _get_sizes(manifest.tau_network) != expected:
         raise InvalidBundle(
-            f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
+            f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features"
+            f" need {expected}; train the bundle again"
         )
     if hash_decisions(manifest.cost_model.decisions) != manifest.action_set_digest:
         raise InvalidBundle(
-            f"{where}: the cost model does not match the action set's digest {manifest.action_set_digest[:12]}; train the bundle again"
+            f"{where}: the cost model does not match the action set's digest"
+            f" {manifest.action_set_digest[:12]}; train the bundle again"
         )
 
 
@@ -382,41 +465,65 @@ def _list_tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
         tau_shapes = {}
     else:
         tau_shapes = manifest.tau_network.list_tensor_shapes()
-    return manifest.network.list_tensor_shapes() | {TAU_PREFIX + name: shape for name, shape in tau_shapes.items()}
+    return manifest.network.list_tensor_shapes() | {
+        TAU_PREFIX + name: shape for name, shape in tau_shapes.items()
+    }
 
 
-def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Path) -> dict[str, Float32]:
+def _decode_weights(
+    data: bytes, expected: dict[str, tuple[int, ...]], path: Path
+) -> dict[str, Float32]:
     where = path / WEIGHTS_NAME
     try:
         tensors = parse_tensors(data)
     except (SafetensorError, ValueError, KeyError, TypeError) as exc:
         raise InvalidBundle(f"{where} is not a safetensors file: {exc}") from exc
+
     if sorted(tensors) != sorted(expected):
-        raise InvalidBundle(f"{where} contains tensors {sorted(tensors)}, expected {sorted(expected)}")
+        raise InvalidBundle(
+            f"{where} contains tensors {sorted(tensors)}, expected {sorted(expected)}"
+        )
+
     for name, shape in expected.items():
         tensor = tensors[name]
         if tensor.dtype != np.float32 or tensor.shape != shape:
-            raise InvalidBundle(f"{where}: {name} is {tensor.dtype}{list(tensor.shape)}, expected float32{list(shape)}")
+            raise InvalidBundle(
+                f"{where}: {name} is {tensor.dtype}{list(tensor.shape)}, expected"
+                f" float32{list(shape)}"
+            )
         if not np.isfinite(tensor).all():
             raise InvalidBundle(f"{where}: {name} contains infinities or NaN")
     return tensors
 
 
 def _hash_manifest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
-    """SHA-256 of the manifest's fields; with `written`, the JSON object of its file, only of the fields in that file."""
+    """SHA-256 of the manifest's fields; with `written`, the JSON object of its file, only of the
+    fields in that file.
+    """
     fields = msgspec.to_builtins(manifest, order="deterministic")
     return _sha256(msgspec.json.encode(fields if written is None else _as_written(fields, written)))
 
 
 def _as_written(value: Any, written: Any) -> Any:
-    """`value` without the fields, at any depth, that `written` lacks, and with those that a newer drlctl has added."""
-    # The digest depends on the order of the fields.  With unknown fields, only the file has that order.
+    """`value` without the fields, at any depth, that `written` lacks, and with those that a newer
+    drlctl has added.
+    """
+    # The digest depends on the order of the fields. With unknown fields, only the file has that
+    # order.
     if isinstance(value, dict) and written.keys() - value.keys():
-        return {name: _as_written(value[name], part) if name in value else part for name, part in written.items()}
+        return {
+            name: _as_written(value[name], part) if name in value else part
+            for name, part in written.items()
+        }
     if isinstance(value, dict):
-        return {name: _as_written(part, written[name]) for name, part in value.items() if name in written}
+        return {
+            name: _as_written(part, written[name])
+            for name, part in value.items()
+            if name in written
+        }
     if isinstance(value, list | tuple):
-        return [_as_written(part, other) for part, other in zip(value, written, strict=False)]  # structs can be arrays too
+        # Structs can be arrays too.
+        return [_as_written(part, other) for part, other in zip(value, written, strict=False)]
     return value
 
 

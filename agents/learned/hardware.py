@@ -9,7 +9,10 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Machine, Profile
 
 NOTABLE_RATIO = 1.5
-"""Two speeds count as different if their ratio is above this.  Repeated measurements on a shared host differ by less."""
+"""Two speeds count as different if their ratio is above this.
+
+Repeated measurements on a shared host differ by less.
+"""
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,11 +27,14 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         """The link in words."""
-        return f"{self.rate_bytes_per_s * 8e-6:,.2f} Mbit/s, delay {self.delay_s * 1e3:.1f} ms{', EMULATED' if self.emulated else ''}"
+        return (
+            f"{self.rate_bytes_per_s * 8e-6:,.2f} Mbit/s, delay {self.delay_s * 1e3:.1f}"
+            f" ms{', EMULATED' if self.emulated else ''}"
+        )
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
-    """Machines by tier, and the links `uplink` and `wan`.  Both are empty if they are unknown."""
+    """Machines by tier, and the links `uplink` and `wan`. Both are empty if they are unknown."""
 
     machines: dict[str, Machine] = {}
     links: dict[str, Link] = {}
@@ -38,10 +44,15 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
         return [f"{name}: {part.describe()}" for name, part in self._collect_parts().items()]
 
     def list_differences(self, now: Hardware) -> list[str]:
-        """Warnings for a bundle that was trained for this hardware, a line for each machine or link that is notably faster or slower."""
+        """Warnings for a bundle that was trained for this hardware, a line for each machine or link
+        that is notably faster or slower.
+        """
         parts = now._collect_parts()
         return [
-            f"the bundle was trained for another {name}: {trained.describe()}; here: {parts[name].describe()}"
+            (
+                f"the bundle was trained for another {name}: {trained.describe()}; here:"
+                f" {parts[name].describe()}"
+            )
             for name, trained in self._collect_parts().items()
             if name in parts and _differ_notably(trained, parts[name])
         ]
@@ -51,7 +62,9 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _differ_notably(*parts: Machine | Link) -> bool:
-    figures = [part.full_model_s if isinstance(part, Machine) else part.rate_bytes_per_s for part in parts]
+    figures = [
+        part.full_model_s if isinstance(part, Machine) else part.rate_bytes_per_s for part in parts
+    ]
     return max(figures) > NOTABLE_RATIO * min(figures)
 
 
@@ -61,10 +74,18 @@ def derive_hardware(scenario: Scenario, profile: Profile) -> Hardware:
         name: Link(
             rate_bytes_per_s=compute_median_rate(config, measured, name),
             delay_s=config.delay_s if config.emulated else measured.delay_s,
-            emulated=config.emulated and profile.speeds is None,  # else the scenario has a model of the measured link
+            # Else the scenario has a model of the measured link.
+            emulated=config.emulated and profile.speeds is None,
         )
-        for name, config, measured in (("uplink", scenario.topology.uplink, profile.uplink), ("wan", scenario.topology.wan, profile.wan))
+        for name, config, measured in (
+            ("uplink", scenario.topology.uplink, profile.uplink),
+            ("wan", scenario.topology.wan, profile.wan),
+        )
     }
     if profile.has_cloud:
         return Hardware(machines=profile.machines, links=links)
-    return Hardware(machines={tier: one for tier, one in profile.machines.items() if tier != "cloud"}, links={"uplink": links["uplink"]})
+
+    return Hardware(
+        machines={tier: one for tier, one in profile.machines.items() if tier != "cloud"},
+        links={"uplink": links["uplink"]},
+    )

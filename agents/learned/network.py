@@ -5,9 +5,10 @@
     prices[k]   = exp(hidden_2[k] @ output_weight.T + output_bias)
     logit[k]    = -prices[k] @ candidates[k]                                    masked: MASKED_LOGIT
 
-So the network puts a price on each feature of a candidate.  Unlike a single output, this sum still tells candidates apart whose times
-are a thousandth of those in training.  asinh is a logarithm that also takes 0 and negative numbers.
-The first layer's product with the state is computed once for all K candidates.  `agents/training/scoring.py` is the same function in torch.
+So the network puts a price on each feature of a candidate. Unlike a single output, this sum still
+tells candidates apart whose times are a thousandth of those in training. asinh is a logarithm that
+also takes 0 and negative numbers. The first layer's product with the state is computed once for all
+K candidates. `agents/training/scoring.py` is the same function in torch.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from numpy.typing import NDArray
 Float32 = NDArray[np.float32]
 
 MASKED_LOGIT = -1e9
-"""Logit of candidates that are not allowed.  It is finite, so that softmax and entropy stay defined."""
+"""Logit of candidates that are not allowed.
+
+It is finite, so that softmax and entropy stay defined.
+"""
 ZOOM = 20.0
 MAX_LOG_PRICE = 15.0
 """With it, every allowed candidate scores above MASKED_LOGIT."""
@@ -62,7 +66,9 @@ class Weights(NamedTuple):
 
 
 def price_first_feature(shape: NetworkShape) -> Weights:
-    """Weights that prefer the candidate whose first feature is least: the cheapest decision, or the tau of the first round."""
+    """Weights that prefer the candidate whose first feature is least: the cheapest decision, or the
+    tau of the first round.
+    """
     arrays = {name: np.zeros(size, np.float32) for name, size in shape.list_tensor_shapes().items()}
     arrays["output_bias"][1:] = -2 * MAX_LOG_PRICE
     return Weights(shape, arrays)
@@ -72,7 +78,7 @@ class ScoringNetwork:
     """Scores candidates."""
 
     def __init__(self, shape: NetworkShape, arrays: Mapping[str, Float32]) -> None:
-        """`arrays` are copied.  They have the names and shapes of `shape.list_tensor_shapes()`."""
+        """`arrays` are copied. They have the names and shapes of `shape.list_tensor_shapes()`."""
         self.shape = shape
         self._state_weight = np.ascontiguousarray(arrays["state_weight"].T)
         self._state_bias = arrays["state_bias"].copy()
@@ -82,25 +88,39 @@ class ScoringNetwork:
         self._output_weight = np.ascontiguousarray(arrays["output_weight"].T)
         self._output_bias = arrays["output_bias"].copy()
         self._activate: Callable[..., Float32] = np.tanh
-        if shape.activation == "relu":  # the maximum of two arrays is faster than that with a number
+
+        # The maximum of two arrays is faster than that with a number.
+        if shape.activation == "relu":
             self._activate = partial(np.maximum, np.zeros(shape.hidden_size, np.float32))
 
-    def compute_logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
-        """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K].  Or N of them, each with [N, ...].
+    def compute_logits(
+        self, state: Float32, candidates: Float32, mask: NDArray[np.generic]
+    ) -> Float32:
+        """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K].
+
+        Or N of them, each with [N, ...].
 
         Only the allowed candidates pass through the network.
         """
         scores = np.empty(mask.shape, np.float32)
         scores.fill(MASKED_LOGIT)
-        scores[mask.nonzero()] = -np.add.reduce(self.price_features(state, candidates, mask), axis=1)
+        scores[mask.nonzero()] = -np.add.reduce(
+            self.price_features(state, candidates, mask), axis=1
+        )
         return scores
 
-    def price_features(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
-        """[A, F]: each feature of the A allowed candidates, times its price. The arguments are those of `compute_logits`."""
+    def price_features(
+        self, state: Float32, candidates: Float32, mask: NDArray[np.generic]
+    ) -> Float32:
+        """[A, F]: each feature of the A allowed candidates, times its price.
+
+        The arguments are those of `compute_logits`.
+        """
         allowed = mask.nonzero()
         features = candidates[allowed]
         first = np.arcsinh(ZOOM * features).dot(self._candidate_weight)
-        first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]  # the state of each allowed candidate
+        # The state of each allowed candidate.
+        first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]
 
         second = self._activate(first, out=first).dot(self._hidden_weight)
         second += self._hidden_bias

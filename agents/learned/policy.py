@@ -1,4 +1,7 @@
-"""The learned policy: decides requests with the networks of a bundle.  Needs neither torch nor stable-baselines3."""
+"""The learned policy: decides requests with the networks of a bundle.
+
+Needs neither torch nor stable-baselines3.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ from drlctl.runtime.messages import Decision, Observation
 
 
 class BundlePolicy:
-    """Takes the candidate with the highest score.  Not thread-safe, because its encoder reuses its work arrays."""
+    """Takes the candidate with the highest score.
+
+    Not thread-safe, because its encoder reuses its work arrays.
+    """
 
     def __init__(self, bundle: Bundle, name: str = "learned") -> None:
         self.name = name
@@ -34,22 +40,32 @@ class BundlePolicy:
         """Does nothing, because the policy is deterministic."""
 
     def decide(self, observation: Observation) -> Decision:
-        """The reachable candidate with the highest score, and the tau with the highest score if one is to be decided.
+        """The reachable candidate with the highest score, and the tau with the highest score if one
+        is to be decided.
 
-        Raises NoDecision for another model, when no candidate is reachable, and when a score is not finite.
+        Raises NoDecision for another model, when no candidate is reachable, and when a score is not
+        finite.
         """
         if observation.model != self._model:
             raise NoDecision(
-                f"the bundle was trained for model {self._model!r}, request {observation.request_id} is for {observation.model!r}"
+                f"the bundle was trained for model {self._model!r}, request"
+                f" {observation.request_id} is for {observation.model!r}"
             )
+
         features = self._encoder.encode(RawState.from_observation(observation))
-        logits = self._network.compute_logits(features.state[0], features.candidates[0], features.mask[0])
+        logits = self._network.compute_logits(
+            features.state[0], features.candidates[0], features.mask[0]
+        )
         best = logits.argmax()
+
         # The sum is finite only if all K scores are, and needs one test in place of K.
         if not math.isfinite(np.add.reduce(logits)):
-            raise NoDecision(f"the network's scores for request {observation.request_id} are not finite")
+            raise NoDecision(
+                f"the network's scores for request {observation.request_id} are not finite"
+            )
         if logits[best] <= MASKED_LOGIT:
             raise NoDecision(f"no candidate is reachable for request {observation.request_id}")
+
         decision = self.decisions[best]
         if self._tau_network is None or observation.job is None or not observation.job.tau_due:
             return decision
@@ -58,10 +74,15 @@ class BundlePolicy:
     def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
         """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
         features = self._encoder.encode_one(observation)
-        return self._network.compute_logits(features.state[0], features.candidates[0], features.mask[0])
+        return self._network.compute_logits(
+            features.state[0], features.candidates[0], features.mask[0]
+        )
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
-        """The reachable candidates with the highest scores.  Raises NoDecision if a request has none, or a score is not finite."""
+        """The reachable candidates with the highest scores.
+
+        Raises NoDecision if a request has none, or a score is not finite.
+        """
         features = self._encoder.encode(raw)
         logits = self._network.compute_logits(features.state, features.candidates, features.mask)
         if not (np.isfinite(logits).all() and (logits.max(axis=1) > MASKED_LOGIT).all()):
@@ -69,7 +90,10 @@ class BundlePolicy:
         return logits.argmax(axis=1)
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
-        """The taus with the highest scores, [N].  Raises NoDecision without a tau network, or if a score is not finite."""
+        """The taus with the highest scores, [N].
+
+        Raises NoDecision without a tau network, or if a score is not finite.
+        """
         return self._find_best_taus(self._encoder.encode(raw))
 
     def _find_best_taus(self, features: Features) -> NDArray[np.int64]:

@@ -12,15 +12,23 @@ from stable_baselines3 import DQN, PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
-from drlctl.agents.training.scoring import CandidateScorer, CandidateScoringDQNPolicy, CandidateScoringPolicy, ScoringConfig, standardise
+from drlctl.agents.training.scoring import (
+    CandidateScorer,
+    CandidateScoringDQNPolicy,
+    CandidateScoringPolicy,
+    ScoringConfig,
+    standardise,
+)
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 
 class PairedPPO(PPO):
-    """PPO whose advantages are relative to other runs of the same episode, so that bursts and outages add less noise.
+    """PPO whose advantages are relative to other runs of the same episode, so that bursts and
+    outages add less noise.
 
     The environment's `group_size` says how many adjacent environments play the same episode.
-    Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
+    Source: Mao et al., "Variance reduction for reinforcement learning in input-driven
+    environments", ICLR 2019.
     """
 
     def train(self) -> None:
@@ -28,16 +36,19 @@ class PairedPPO(PPO):
         assert self.env is not None
         (size,) = self.env.get_attr("group_size", 0)
         if size > 1:
-            groups = self.rollout_buffer.advantages.reshape(-1, size)  # a view of [steps, environments], with a row per step and group
+            # A view of [steps, environments], with a row per step and group.
+            groups = self.rollout_buffer.advantages.reshape(-1, size)
             groups -= groups.mean(axis=1, keepdims=True)
         super().train()
 
 
 class ExploringDQN(DQN):
-    """DQN that explores by a softmax over the Q-values of the allowed candidates, in each environment independently.
+    """DQN that explores by a softmax over the Q-values of the allowed candidates, in each
+    environment independently.
 
-    stable-baselines3 explores uniformly, and in all environments at once.  With dozens of candidates, most of which are poor,
-    this overloads the queues, and the replay buffer then contains little but overload.
+    stable-baselines3 explores uniformly, and in all environments at once. With dozens of
+    candidates, most of which are poor, this overloads the queues, and the replay buffer then
+    contains little but overload.
     """
 
     exploration_sharpness: float = 10.0
@@ -50,7 +61,9 @@ class ExploringDQN(DQN):
         episode_start: NDArray[Any] | None = None,
         deterministic: bool = False,
     ) -> tuple[NDArray[Any], tuple[NDArray[Any], ...] | None]:
-        """Actions [N]: drawn from the softmax, or those with the highest Q-values if `deterministic`."""
+        """Actions [N]: drawn from the softmax, or those with the highest Q-values if
+        `deterministic`.
+        """
         tensors, _ = self.policy.obs_to_tensor(observation)
         with torch.no_grad():
             q_values = self.q_net(tensors)
@@ -59,8 +72,13 @@ class ExploringDQN(DQN):
         probabilities = torch.softmax(self.exploration_sharpness * q_values, dim=1)
         return torch.multinomial(probabilities, 1).squeeze(1).numpy(), state
 
-    def _sample_action(self, learning_starts: int, action_noise: Any = None, n_envs: int = 1) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Explore by `predict` from the first step on.  Before `learning_starts`, the base class would also draw masked candidates."""
+    def _sample_action(
+        self, learning_starts: int, action_noise: Any = None, n_envs: int = 1
+    ) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Explore by `predict` from the first step on.
+
+        Before `learning_starts`, the base class would also draw masked candidates.
+        """
         assert self._last_obs is not None, "learn() resets the environments first"
         actions, _ = self.predict(self._last_obs)
         return actions, actions
@@ -72,7 +90,9 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, seed: int, kind: type[PPO] = PPO
     return kind(
         CandidateScoringPolicy,
         env,
-        learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        learning_rate=make_linear_schedule(
+            config.learning_rate, config.final_learning_rate_fraction
+        ),
         n_steps=config.n_steps,
         batch_size=config.batch_size or max(2, config.n_steps * env.num_envs // 8),
         n_epochs=config.n_epochs,
@@ -88,13 +108,19 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, seed: int, kind: type[PPO] = PPO
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringDQN] = ExploringDQN) -> ExploringDQN:
+def make_dqn(
+    env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringDQN] = ExploringDQN
+) -> ExploringDQN:
     """An untrained DQN agent."""
-    scoring = ScoringConfig(network=config.network, score_unit=config.reward_scale / config.exploration_sharpness)
+    scoring = ScoringConfig(
+        network=config.network, score_unit=config.reward_scale / config.exploration_sharpness
+    )
     agent = kind(
         CandidateScoringDQNPolicy,
         env,
-        learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
+        learning_rate=make_linear_schedule(
+            config.learning_rate, config.final_learning_rate_fraction
+        ),
         buffer_size=config.buffer_size,
         learning_starts=config.learning_starts,
         batch_size=config.batch_size,
@@ -112,13 +138,19 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringD
 
 
 def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
-    """Standardise the inputs of an untrained agent by the observations of its first steps.  Learning then starts new episodes."""
+    """Standardise the inputs of an untrained agent by the observations of its first steps.
+
+    Learning then starts new episodes.
+    """
     env = agent.get_env()
     assert env is not None
     seen: list[Any] = [env.reset()]
     for _ in range(num_steps):
         seen.append(env.step(agent.predict(seen[-1], deterministic=True)[0])[0])
-    standardise(agent.policy, {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]})
+    standardise(
+        agent.policy,
+        {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]},
+    )
 
 
 def get_scorer(agent: BaseAlgorithm) -> CandidateScorer:

@@ -1,4 +1,4 @@
-"""Settings of the learning algorithms.  docs/train/policy.md explains them."""
+"""Settings of the learning algorithms. docs/train/policy.md explains them."""
 
 from __future__ import annotations
 
@@ -25,15 +25,18 @@ class NetworkConfig(Config, kw_only=True):
 
 
 class PPOConfig(Config, kw_only=True):
-    """Proximal policy optimisation.  Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3."""
+    """Proximal policy optimisation.
+
+    Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3.
+    """
 
     network: NetworkConfig = NetworkConfig()
     reward_scale: Positive = 1.0
-    """Factor on all rewards.  Before it, they are scaled so that a request costs about 0.5."""
+    """Factor on all rewards. Before it, they are scaled so that a request costs about 0.5."""
     shaping: bool = True
     """Whether rewards are shaped (envs/rewards.py)."""
     learning_rate: Positive = 2e-3
-    """Initial rate.  It falls linearly to `final_learning_rate_fraction` of this."""
+    """Initial rate. It falls linearly to `final_learning_rate_fraction` of this."""
     final_learning_rate_fraction: Fraction = 0.05
     n_steps: AtLeastOne = 24
     batch_size: AtLeastOne | None = None
@@ -48,11 +51,15 @@ class PPOConfig(Config, kw_only=True):
 
 
 class DQNConfig(Config, kw_only=True):
-    """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
+    """Deep Q-learning. Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
     reward_scale: Positive = 0.3
-    """Factor on all rewards.  It keeps most errors in the quadratic part of the Huber loss, whose linear part would ignore rare misses."""
+    """Factor on all rewards.
+
+    It keeps most errors in the quadratic part of the Huber loss, whose linear part would ignore
+    rare misses.
+    """
     shaping: bool = True
     learning_rate: Positive = 1.5e-3
     final_learning_rate_fraction: Fraction = 0.02
@@ -68,18 +75,37 @@ class DQNConfig(Config, kw_only=True):
     max_grad_norm: Positive = 10.0
 
 
-TAU_PPO_CONFIG = PPOConfig(learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
-TAU_DQN_CONFIG = DQNConfig(
-    reward_scale=1.0, learning_rate=1e-3, learning_starts=1, gradient_steps=50, gamma=0.99, exploration_sharpness=5.0
+TAU_PPO_CONFIG = PPOConfig(
+    learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0
 )
-"""For the policy that decides a training job's tau (agents/training/tau_agents.py).  Both have the same network."""
+TAU_DQN_CONFIG = DQNConfig(
+    reward_scale=1.0,
+    learning_rate=1e-3,
+    learning_starts=1,
+    gradient_steps=50,
+    gamma=0.99,
+    exploration_sharpness=5.0,
+)
+"""For the policy that decides a training job's tau (agents/training/tau_agents.py).
+
+Both have the same network.
+"""
 
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
 FINE_TUNING = {"ppo": {"learning_rate": 3e-4}}
-"""Defaults for fine-tuning.  At its usual rate, PPO first raised the pretrained policy's cost by 13 % on benchmarks.serving.busy_site."""
+"""Defaults for fine-tuning.
+
+At its usual rate, PPO first raised the pretrained policy's cost by 13 % on
+benchmarks.serving.busy_site.
+"""
 
 
-def build_config(algo: Algorithm, settings: dict[str, Any], *, fine_tune: bool = False) -> PPOConfig | DQNConfig:
-    """The algorithm's defaults with a scenario's `training.settings`.  Raises InvalidConfig with the allowed names or range."""
+def build_config(
+    algo: Algorithm, settings: dict[str, Any], *, fine_tune: bool = False
+) -> PPOConfig | DQNConfig:
+    """The algorithm's defaults with a scenario's `training.settings`.
+
+    Raises InvalidConfig with the allowed names or range.
+    """
     defaults = FINE_TUNING.get(algo, {}) if fine_tune else {}
     return decode_config(defaults | settings, CONFIGS[algo], f"training.settings of {algo}")

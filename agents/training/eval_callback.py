@@ -1,7 +1,9 @@
-"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the best network.
+"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the
+best network.
 
-The queue price is the reference in the curve.  The saved result is a bundle: weights and a manifest.
-If the scenario has a federated training job, the bundle has a second network, which chooses that job's local steps per round (tau).
+The queue price is the reference in the curve. The saved result is a bundle: weights and a manifest.
+If the scenario has a federated training job, the bundle has a second network, which chooses that
+job's local steps per round (tau).
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ from drlctl.runtime.host.progress import Progress
 
 
 class TrainingPhase(NamedTuple):
-    """The training of one of a bundle's two networks: the one for requests, or the one for a training job's tau."""
+    """The training of one of a bundle's two networks: the one for requests, or the one for a
+    training job's tau.
+    """
 
     prefix: str
     """Prefix of this network's tensors in the bundle."""
@@ -39,7 +43,9 @@ class TrainingPhase(NamedTuple):
 
 
 class _Episodes(NamedTuple):
-    """Held-out episodes of one kind: those of the scenario, or varied ones, which have other links and loads."""
+    """Held-out episodes of one kind: those of the scenario, or varied ones, which have other links
+    and loads.
+    """
 
     suffix: str
     """Suffix of the names of the scores on these episodes."""
@@ -49,9 +55,10 @@ class _Episodes(NamedTuple):
 
 
 class EvalCallback(BaseCallback):
-    """A stable-baselines3 callback.  `best` is the cheapest bundle so far.
+    """A stable-baselines3 callback. `best` is the cheapest bundle so far.
 
-    Episodes of the scenario and varied ones are weighted as in training, each relative to the queue price's cost.
+    Episodes of the scenario and varied ones are weighted as in training, each relative to the queue
+    price's cost.
     """
 
     def __init__(
@@ -70,8 +77,14 @@ class EvalCallback(BaseCallback):
         self._progress = progress
         self._num_evaluations = num_evaluations
         share = held_out.scenario.training.varied_share
-        self._episodes = [_Episodes("", held_out, 1 - share), *([_Episodes(VARIED, held_out.make_varied(), share)] if share else [])]
-        self._heuristic_costs = [each.held_out.evaluate_policy(QueuePrice(held_out.cost_model)) for each in self._episodes]
+        self._episodes = [
+            _Episodes("", held_out, 1 - share),
+            *([_Episodes(VARIED, held_out.make_varied(), share)] if share else []),
+        ]
+        self._heuristic_costs = [
+            each.held_out.evaluate_policy(QueuePrice(held_out.cost_model))
+            for each in self._episodes
+        ]
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds = 0.0
@@ -79,17 +92,23 @@ class EvalCallback(BaseCallback):
         self.begin(phase)
 
     def begin(self, phase: TrainingPhase) -> None:
-        """Start another phase.  `best` stays until a bundle has less cost."""
+        """Start another phase. `best` stays until a bundle has less cost."""
         self.phase = phase
-        self._due = [int(step) for step in np.linspace(0, phase.num_steps, self._num_evaluations + 1) if step >= 1]
+        self._due = [
+            int(step)
+            for step in np.linspace(0, phase.num_steps, self._num_evaluations + 1)
+            if step >= 1
+        ]
         """Steps of this phase at which an evaluation is still due."""
         if phase.prefix:  # the phase for tau: its first update imitates a rule, and may be its best
             self._due.insert(0, 1)
 
     def resume(self, timesteps: int) -> None:
-        """Continue from the run folder, `timesteps` being the steps of this phase that its checkpoint has done.
+        """Continue from the run folder, `timesteps` being the steps of this phase that its
+        checkpoint has done.
 
-        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another action set or version of the model.
+        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another action
+        set or version of the model.
         """
         self.load()
         self.curve = self._folder.rewind_curve(self.phase.first_step + timesteps)
@@ -97,7 +116,10 @@ class EvalCallback(BaseCallback):
         self._due = [due for due in self._due if due > timesteps]
 
     def load(self) -> Bundle:
-        """Load the run folder's bundle as `best`.  Raises InvalidBundle if it is corrupt, or for another action set, version or taus."""
+        """Load the run folder's bundle as `best`.
+
+        Raises InvalidBundle if it is corrupt, or for another action set, version or taus.
+        """
         self.best = load_bundle(self._folder.bundle_path)
         self.best.check_version(self._manifest.cost_model.model_version)
         self.best.check_action_set(self._manifest.action_set_digest)
@@ -138,14 +160,20 @@ class EvalCallback(BaseCallback):
         self.logger.record("evaluation/learned_cost", point.learned_cost)
         self.logger.record("evaluation/heuristic_cost", point.heuristic_cost)
         self.logger.dump(point.timesteps)
-        text = f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price {point.heuristic_cost:.4f}"
+        text = (
+            f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price"
+            f" {point.heuristic_cost:.4f}"
+        )
         share = min(1.0, point.timesteps / self._manifest.provenance.timesteps)
         if 0 < share < 1:
             text += f"; about {self.seconds * (1 / share - 1):.0f} s of learning left"
         self._progress(text, share)
 
     def _evaluate(self) -> CurvePoint:
-        learned = {self.phase.prefix + name: array for name, array in get_scorer(self.model).arrays().items()}
+        learned = {
+            self.phase.prefix + name: array
+            for name, array in get_scorer(self.model).arrays().items()
+        }
         arrays = learned | self.phase.others
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
         choose = make_action_selector(bundle.build_network(), bundle.build_tau_network())
@@ -155,6 +183,7 @@ class EvalCallback(BaseCallback):
         is_best = self.best is None or self._weight_costs(costs) < self._weight_costs(best_costs)
         if is_best:
             self.best = self._save(bundle, costs)
+
         point = CurvePoint(
             timesteps=self.phase.first_step + self.num_timesteps,
             seconds=round(self.seconds, 3),
@@ -168,23 +197,45 @@ class EvalCallback(BaseCallback):
 
     def _weight_costs(self, costs: Sequence[Any]) -> float:
         parts = zip(costs, self._episodes, self._heuristic_costs, strict=True)
-        return float(sum(np.mean(cost) * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts))
+        return float(
+            sum(
+                np.mean(cost) * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts
+            )
+        )
 
     def _save(self, bundle: Bundle, costs: Sequence[NDArray[np.float64]]) -> Bundle:
         scores = dict(self._manifest.scores)
         for each, learned, rule in zip(self._episodes, costs, self._heuristic_costs, strict=True):
-            scores |= {f"queue-price{each.suffix}": float(rule.mean()), f"learned{each.suffix}": float(learned.mean())}
+            scores |= {
+                f"queue-price{each.suffix}": float(rule.mean()),
+                f"learned{each.suffix}": float(learned.mean()),
+            }
         manifest = replace(self._manifest, scores=scores)
-        return save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path)
+        return save_bundle(
+            Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path
+        )
 
 
-def make_action_selector(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> ActionSelector:
+def make_action_selector(
+    network: ScoringNetwork, tau_network: ScoringNetwork | None = None
+) -> ActionSelector:
     """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
 
     def choose(features: Features) -> NDArray[Any]:
-        decisions: NDArray[Any] = network.compute_logits(features.state, features.candidates, features.mask).argmax(axis=1)
+        decisions: NDArray[Any] = network.compute_logits(
+            features.state, features.candidates, features.mask
+        ).argmax(axis=1)
         if tau_network is None or features.taus is None or features.tau_mask is None:
             return decisions
-        return np.stack([decisions, tau_network.compute_logits(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1)
+
+        return np.stack(
+            [
+                decisions,
+                tau_network.compute_logits(features.state, features.taus, features.tau_mask).argmax(
+                    axis=1
+                ),
+            ],
+            axis=1,
+        )
 
     return choose

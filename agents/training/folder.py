@@ -1,4 +1,5 @@
-"""The folder of a training run, updated at every evaluation, so that an interrupted run can be resumed.
+"""The folder of a training run, updated at every evaluation, so that an interrupted run can be
+resumed.
 
 run.json          the arguments of `train`
 curve.jsonl       the learning curve: one line per evaluation on held-out episodes
@@ -6,7 +7,7 @@ checkpoint.zip    the agent in stable-baselines3's format; taus.zip is the agent
 bundle/           the best network so far, deployable (agents/learned/bundle.py)
 tensorboard/      the log for TensorBoard, if it was asked for
 
-A checkpoint is a pickle, so loading it can run code.  Only `train(..., resume=True)` does.
+A checkpoint is a pickle, so loading it can run code. Only `train(..., resume=True)` does.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def read_curve(path: Path) -> list[CurvePoint]:
 
 
 class TrainingFolder:
-    """Reads and writes the folder's files.  Raises OSError when that fails."""
+    """Reads and writes the folder's files. Raises OSError when that fails."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -88,13 +89,14 @@ class TrainingFolder:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
         tables = translate_renamed_keys(before.get("scenario", {}))
-        before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))  # absent keys are defaults
+        # Absent keys are defaults.
+        before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))
         given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:
             raise InvalidInput(
-                f"{self.path} can be resumed only with the arguments it began with, which are in {RUN_NAME}; different now:"
-                f" {', '.join(changed)}"
+                f"{self.path} can be resumed only with the arguments it began with, which are in"
+                f" {RUN_NAME}; different now: {', '.join(changed)}"
             )
 
     def begin(self, request: RunRequest) -> None:
@@ -104,7 +106,10 @@ class TrainingFolder:
         write_json(self.path / RUN_NAME, request)
 
     def load_checkpoint(self, agent: Agent, name: str) -> Agent:
-        """A saved agent, with the environment and the code of `agent`.  Raises InvalidInput if the file is damaged."""
+        """A saved agent, with the environment and the code of `agent`.
+
+        Raises InvalidInput if the file is damaged.
+        """
         code = {  # a pickle names code by its module, which another version of drlctl may not have
             "policy_class": agent.policy_class,
             "policy_kwargs": agent.policy_kwargs,
@@ -113,9 +118,13 @@ class TrainingFolder:
             "lr_schedule": agent.lr_schedule,
         }
         try:
-            return type(agent).load(self.path / name, env=agent.get_env(), device="cpu", custom_objects=code)
+            return type(agent).load(
+                self.path / name, env=agent.get_env(), device="cpu", custom_objects=code
+            )
         except Exception as exc:  # unpickling can raise anything
-            raise InvalidInput(f"cannot resume from {self.path / name}: {exc}; train again without --resume") from exc
+            raise InvalidInput(
+                f"cannot resume from {self.path / name}: {exc}; train again without --resume"
+            ) from exc
 
     def save_checkpoint(self, agent: BaseAlgorithm, name: str) -> None:
         """Save the agent and its optimiser atomically."""

@@ -1,9 +1,11 @@
 """Policies for stable-baselines3 that score candidate decisions with one small shared network.
 
-`agents/learned/network.py` describes the function, and computes it in numpy.  Its inputs are physical features of a candidate, such as
-times and probabilities, so the number of candidates may differ between models.
+`agents/learned/network.py` describes the function, and computes it in numpy. Its inputs are
+physical features of a candidate, such as times and probabilities, so the number of candidates may
+differ between models.
 
-The values of a training job's tau (local steps per round) are scored in the same way, by a policy of their own.
+The values of a training job's tau (local steps per round) are scored in the same way, by a policy
+of their own.
 """
 
 from __future__ import annotations
@@ -25,7 +27,10 @@ from drlctl.agents.learned.network import MASKED_LOGIT, MAX_LOG_PRICE, ZOOM, Flo
 from drlctl.agents.training.configs import NetworkConfig
 
 ObsTensors = dict[str, Tensor]
-"""{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32.  N observations have K candidates, with S and F features."""
+"""{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32.
+
+N observations have K candidates, with S and F features.
+"""
 FIRST_LOG_PRICE = -1.0
 """With such low prices, an untrained policy tries all allowed candidates."""
 LEAST_DEVIATION = 0.05
@@ -40,7 +45,9 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     """For DQN: the Q-value that a score of 1 stands for."""
 
     def shape(self, space: spaces.Dict) -> NetworkShape:
-        """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask" [K]}."""
+        """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask"
+        [K]}.
+        """
         return NetworkShape(
             state_size=cast(tuple[int, ...], space["state"].shape)[0],
             candidate_size=cast(tuple[int, ...], space["candidates"].shape)[1],
@@ -50,7 +57,7 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Standardiser(nn.Module):
-    """Gives features mean 0 and a standard deviation near 1.  It changes nothing before `fit`."""
+    """Gives features mean 0 and a standard deviation near 1. It changes nothing before `fit`."""
 
     mean: Tensor
     gain: Tensor
@@ -61,7 +68,10 @@ class Standardiser(nn.Module):
         self.register_buffer("gain", torch.ones(size))
 
     def fit(self, samples: Tensor) -> None:
-        """`samples`: [n, size].  A constant feature is not enlarged, because it may vary on real nodes."""
+        """`samples`: [n, size].
+
+        A constant feature is not enlarged, because it may vary on real nodes.
+        """
         deviation = samples.std(dim=0)
         self.mean = samples.mean(dim=0)
         self.gain = torch.where(deviation > 1e-4, 1 / (deviation + LEAST_DEVIATION), 1.0)
@@ -103,11 +113,14 @@ class CandidateScorer(nn.Module):
 
     def _initialise(self) -> None:
         # The first layer is one Linear over (state, candidate), stored as two.
-        joined = torch.empty(self.shape.hidden_size, self.shape.state_size + self.shape.candidate_size)
+        joined = torch.empty(
+            self.shape.hidden_size, self.shape.state_size + self.shape.candidate_size
+        )
         nn.init.orthogonal_(joined, gain=0.7)
         with torch.no_grad():
             self.from_state.weight.copy_(joined[:, : self.shape.state_size])
             self.from_candidate.weight.copy_(joined[:, self.shape.state_size :])
+
         nn.init.zeros_(self.from_state.bias)
         nn.init.orthogonal_(self.hidden.weight, gain=0.7)
         nn.init.zeros_(self.hidden.bias)
@@ -115,23 +128,34 @@ class CandidateScorer(nn.Module):
         nn.init.constant_(self.output.bias, FIRST_LOG_PRICE)
 
     def forward(self, obs: ObsTensors) -> Tensor:
-        """Scores [N, K].  Only the allowed candidates are computed."""
-        rows, columns = obs["mask"].nonzero(as_tuple=True)  # [A] each: observation and index of the A allowed candidates
+        """Scores [N, K]. Only the allowed candidates are computed."""
+        # [A] each: observation and index of the A allowed candidates.
+        rows, columns = obs["mask"].nonzero(as_tuple=True)
         candidates = obs["candidates"][rows, columns]  # [A, F]
         state_weight, candidate_weight, bias = self._fold_first_layer()
-        of_states = torch.addmm(bias, obs["state"], state_weight.T)  # [N, hidden]; computed once for all candidates of a state
-        first = self._activate(torch.addmm(of_states.index_select(0, rows), compress(candidates), candidate_weight.T))
-        prices = self.output(self._activate(self.hidden(first))).clamp(-2 * MAX_LOG_PRICE, MAX_LOG_PRICE).exp()
+
+        # [N, hidden]; computed once for all candidates of a state.
+        of_states = torch.addmm(bias, obs["state"], state_weight.T)
+        first = self._activate(
+            torch.addmm(of_states.index_select(0, rows), compress(candidates), candidate_weight.T)
+        )
+        prices = (
+            self.output(self._activate(self.hidden(first)))
+            .clamp(-2 * MAX_LOG_PRICE, MAX_LOG_PRICE)
+            .exp()
+        )
         scores = -(prices * candidates).sum(dim=1)
         return scores.new_full(obs["mask"].shape, MASKED_LOGIT).index_put((rows, columns), scores)
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Load weights named as by `arrays`."""
         given = {name: torch.tensor(arrays[name]) for name in self.shape.list_tensor_shapes()}
-        # The given weights take raw features, so the standardisation is taken out of them.  This reverses `_fold_first_layer`.
+        # The given weights take raw features, so the standardisation is taken out of them. This
+        # reverses `_fold_first_layer`.
         values = {
             "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,
-            "from_state.bias": given["state_bias"] + self._project_means(given["state_weight"], given["candidate_weight"]),
+            "from_state.bias": given["state_bias"]
+            + self._project_means(given["state_weight"], given["candidate_weight"]),
             "from_state.weight": given["state_weight"] / self.of_state.gain,
             "hidden.bias": given["hidden_bias"],
             "hidden.weight": given["hidden_weight"],
@@ -144,7 +168,11 @@ class CandidateScorer(nn.Module):
         """Weights of state and candidate, and the bias, with the standardisation in them."""
         state_weight = self.from_state.weight * self.of_state.gain
         candidate_weight = self.from_candidate.weight * self.of_candidate.gain
-        return state_weight, candidate_weight, self.from_state.bias - self._project_means(state_weight, candidate_weight)
+        return (
+            state_weight,
+            candidate_weight,
+            self.from_state.bias - self._project_means(state_weight, candidate_weight),
+        )
 
     def _project_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
         return state_weight @ self.of_state.mean + candidate_weight @ self.of_candidate.mean
@@ -161,18 +189,25 @@ class CandidateScorer(nn.Module):
             "state_bias": bias,
             "state_weight": state_weight,
         }
-        return {name: tensor.detach().cpu().numpy().astype(np.float32) for name, tensor in tensors.items()}
+        return {
+            name: tensor.detach().cpu().numpy().astype(np.float32)
+            for name, tensor in tensors.items()
+        }
 
 
 class StateValue(nn.Module):
-    """The value [N, 1] of a state, from its features, those of the cheapest candidate, and the allowed ones' mean."""
+    """The value [N, 1] of a state, from its features, those of the cheapest candidate, and the
+    allowed ones' mean.
+    """
 
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
         super().__init__()
         self.of_state = Standardiser(shape.state_size)
         self.of_candidate = Standardiser(shape.candidate_size)
         size = shape.state_size + 2 * shape.candidate_size
-        self.layers = nn.Sequential(nn.Linear(size, hidden_size), nn.ReLU(), nn.Linear(hidden_size, hidden_size), nn.ReLU())
+        self.layers = nn.Sequential(
+            nn.Linear(size, hidden_size), nn.ReLU(), nn.Linear(hidden_size, hidden_size), nn.ReLU()
+        )
         self.output = nn.Linear(hidden_size, 1)
 
     def forward(self, obs: ObsTensors) -> Tensor:
@@ -183,12 +218,18 @@ class StateValue(nn.Module):
         of_best = candidates[torch.arange(len(best)), best]
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
-        inputs = [self.of_state(obs["state"]), self.of_candidate(compress(of_best)), self.of_candidate(compress(mean))]
+        inputs = [
+            self.of_state(obs["state"]),
+            self.of_candidate(compress(of_best)),
+            self.of_candidate(compress(mean)),
+        ]
         return self.output(self.layers(torch.cat(inputs, dim=1)))
 
 
 class PassThrough(BaseFeaturesExtractor):
-    """Returns the dictionary of features unchanged, because the scorer and the value network take it apart themselves."""
+    """Returns the dictionary of features unchanged, because the scorer and the value network take
+    it apart themselves.
+    """
 
     def __init__(self, observation_space: spaces.Dict) -> None:
         super().__init__(observation_space, features_dim=1)
@@ -199,7 +240,9 @@ class PassThrough(BaseFeaturesExtractor):
 
 
 class CandidateScoringPolicy(ActorCriticPolicy):
-    """PPO's policy: a categorical distribution over candidates with their scores as logits, and a value network."""
+    """PPO's policy: a categorical distribution over candidates with their scores as logits, and a
+    value network.
+    """
 
     def __init__(self, *args: Any, scoring: ScoringConfig, **kwargs: Any) -> None:
         self.scoring = scoring
@@ -208,15 +251,20 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
     def _build(self, lr_schedule: Schedule) -> None:
         """Make the scorer and the value network in place of the base class's layers."""
-        self.mlp_extractor = MlpExtractor(1, net_arch=[], activation_fn=nn.Identity)  # without layers, it passes the features on
+        # Without layers, it passes the features on.
+        self.mlp_extractor = MlpExtractor(1, net_arch=[], activation_fn=nn.Identity)
         space = cast(spaces.Dict, self.observation_space)
         shape = self.scoring.shape(space)
         self.scorer = CandidateScorer(shape)
         self.value = StateValue(shape, self.scoring.network.value_size)
-        self.optimizer = self.optimizer_class(self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs)  # type: ignore[call-arg]  # torch types `lr` on the subclasses only
+        # torch types `lr` on the subclasses only.
+        self.optimizer = self.optimizer_class(
+            self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs
+        )  # type: ignore[call-arg]
 
     @property
-    def action_net(self) -> CandidateScorer:  # type: ignore[override]  # only `_build` of the base class assigns it
+    # Only `_build` of the base class assigns it.
+    def action_net(self) -> CandidateScorer:  # type: ignore[override]
         """The base class's name for the scorer."""
         return self.scorer
 
@@ -227,9 +275,18 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
 
 class ScoringQNetwork(QNetwork):
-    """Q(s, k) = value(s) + score(s, k) - the highest score.  Source: Wang et al., dueling networks, ICML 2016, equation 8."""
+    """Q(s, k) = value(s) + score(s, k) - the highest score.
 
-    def __init__(self, observation_space: spaces.Dict, action_space: spaces.Discrete, scoring: ScoringConfig, **kwargs: Any) -> None:
+    Source: Wang et al., dueling networks, ICML 2016, equation 8.
+    """
+
+    def __init__(
+        self,
+        observation_space: spaces.Dict,
+        action_space: spaces.Discrete,
+        scoring: ScoringConfig,
+        **kwargs: Any,
+    ) -> None:
         super().__init__(observation_space, action_space, **kwargs)
         shape = scoring.shape(observation_space)
         self.q_net = nn.Sequential()  # the plain MLP of the base class is not used
@@ -243,7 +300,9 @@ class ScoringQNetwork(QNetwork):
         features = cast(ObsTensors, self.extract_features(obs, self.features_extractor))
         scores: Tensor = self.scorer(features)
         return torch.where(
-            features["mask"] == 0, scores, self._score_unit * (scores - scores.amax(dim=1, keepdim=True)) + self.value(features)
+            features["mask"] == 0,
+            scores,
+            self._score_unit * (scores - scores.amax(dim=1, keepdim=True)) + self.value(features),
         )
 
 

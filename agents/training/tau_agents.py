@@ -1,17 +1,21 @@
-"""PPO and DQN for a training job's tau, on whole episodes, with the other runs of the same episode as the baseline.
+"""PPO and DQN for a training job's tau, on whole episodes, with the other runs of the same episode
+as the baseline.
 
-An episode has many requests and few rounds, and only the last tau that is decided in a round takes effect.  So only those decisions are
-samples.  The return of one is
+An episode has many requests and few rounds, and only the last tau that is decided in a round takes
+effect. So only those decisions are samples. The return of one is
 
     the reward of the later requests and of the job's last loss in this run  -  its mean over the runs of the group
 
-in units of the group's standard deviation, because episodes with bad links would otherwise drown the others.  The baseline removes the
-noise of arrivals and links, which a value network cannot know.  PPO takes this return as its advantage.  DQN's rewards are the
-differences between the returns of a run's decisions.
+in units of the group's standard deviation, because episodes with bad links would otherwise drown
+the others. The baseline removes the noise of arrivals and links, which a value network cannot know.
+PPO takes this return as its advantage. DQN's rewards are the differences between the returns of a
+run's decisions.
 
-A million requests are only some hundred episodes, too few to find a saving of a percent.  So the first update imitates a tuned rule.
-A group is GROUP_SIZE adjacent environments that play the same episode.  N is the number of environments, and R that of an episode's steps.
-Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et al., arXiv 2402.03300, section 4.1.
+A million requests are only some hundred episodes, too few to find a saving of a percent. So the
+first update imitates a tuned rule. A group is GROUP_SIZE adjacent environments that play the same
+episode. N is the number of environments, and R that of an episode's steps.
+Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et
+al., arXiv 2402.03300, section 4.1.
 """
 
 from __future__ import annotations
@@ -43,7 +47,11 @@ NUM_MINIBATCHES = 4
 LEAST_SPREAD = 1e-6
 NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE, IMITATION_LEARNING_RATE = 1500, 256, 3e-3
 SHARPNESS = 4.0
-"""After the imitation, the probability of a tau falls with this power of its ratio to the rule's tau.  So agents try the neighbours."""
+"""After the imitation, the probability of a tau falls with this power of its ratio to the rule's
+tau.
+
+So agents try the neighbours.
+"""
 
 
 class Decided(NamedTuple):
@@ -67,44 +75,73 @@ class Decided(NamedTuple):
         return Decided._make(array[rows] for array in self)
 
 
-def compute_group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
-    """[R, N] advantage of a decision at each request.  `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes."""
-    # [R, groups, GROUP_SIZE]: the reward from each request to the end.  So row 0 has that of the whole episodes.
-    to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(len(request_rewards), -1, GROUP_SIZE)
+def compute_group_advantages(
+    request_rewards: NDArray[Any], job_rewards: NDArray[Any]
+) -> NDArray[np.float64]:
+    """[R, N] advantage of a decision at each request.
+
+    `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes.
+    """
+    # [R, groups, GROUP_SIZE]: the reward from each request to the end. So row 0 has that of the
+    # whole episodes.
+    to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(
+        len(request_rewards), -1, GROUP_SIZE
+    )
     centred = to_go - to_go.mean(axis=2, keepdims=True)
-    advantages: NDArray[np.float64] = centred / (centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD)
+    advantages: NDArray[np.float64] = centred / (
+        centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD
+    )
     return advantages.reshape(request_rewards.shape)
 
 
 def find_last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Indices of the last decision in each round, by environment and then round, for decisions in the order of their time."""
+    """Indices of the last decision in each round, by environment and then round, for decisions in
+    the order of their time.
+    """
     # `unique` finds the first of each pair (environment, round), so it gets them in reverse.
     _, from_end = np.unique(np.stack([envs, rounds])[:, ::-1], axis=1, return_index=True)
     return len(envs) - 1 - from_end
 
 
-def imitate(scorer: CandidateScorer, seen: ObsTensors, taus: Sequence[int], advised: NDArray[np.int64]) -> None:
-    """Train a scorer to prefer the `advised` taus [n] in these n observations.  An action is an index into `taus`."""
-    wanted = torch.softmax(-SHARPNESS * torch.from_numpy(np.abs(np.log(np.array(taus) / advised[:, None]))), dim=1)
+def imitate(
+    scorer: CandidateScorer, seen: ObsTensors, taus: Sequence[int], advised: NDArray[np.int64]
+) -> None:
+    """Train a scorer to prefer the `advised` taus [n] in these n observations.
+
+    An action is an index into `taus`.
+    """
+    wanted = torch.softmax(
+        -SHARPNESS * torch.from_numpy(np.abs(np.log(np.array(taus) / advised[:, None]))), dim=1
+    )
     optimiser = torch.optim.Adam(scorer.parameters(), IMITATION_LEARNING_RATE)
     for rows in torch.randint(len(advised), (NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE)):
         scores = scorer({name: values[rows] for name, values in seen.items()})
         optimiser.zero_grad()
-        torch.nn.functional.cross_entropy(scores, wanted[rows]).backward()  # type: ignore[no-untyped-call]  # torch does not type it
+        # torch does not type it.
+        torch.nn.functional.cross_entropy(scores, wanted[rows]).backward()  # type: ignore[no-untyped-call]
         optimiser.step()
 
 
-def find_later_samples(envs: NDArray[np.int64], num_steps: int) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-    """The index of the sample `num_steps` rounds after each one, and whether its run ends before that.  `envs` [n] is sorted."""
+def find_later_samples(
+    envs: NDArray[np.int64], num_steps: int
+) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
+    """The index of the sample `num_steps` rounds after each one, and whether its run ends before
+    that.
+
+    `envs` [n] is sorted.
+    """
     later = np.arange(len(envs)) + num_steps
     is_over = later >= np.searchsorted(envs, envs, side="right")
     return np.minimum(later, len(envs) - 1), is_over
 
 
 def play_episodes(agent: BaseAlgorithm) -> tuple[Decided, NDArray[np.float64]] | None:
-    """Play an episode in each of the agent's environments.  Returns the decisions that took effect, and their returns [n].
+    """Play an episode in each of the agent's environments.
 
-    After its first episodes the agent imitates the rule.  The result is then None, because another policy has played them.
+    Returns the decisions that took effect, and their returns [n].
+
+    After its first episodes the agent imitates the rule. The result is then None, because another
+    policy has played them.
     """
     env = cast(TauEnv, cast(SB3VecEnv, agent.env).env)
     is_first = not agent.num_timesteps
@@ -119,10 +156,14 @@ def play_episodes(agent: BaseAlgorithm) -> tuple[Decided, NDArray[np.float64]] |
         return None
 
     decided = decided.select(find_last_of_rounds(decided.env, decided.round))
-    return decided, compute_group_advantages(request_rewards, job_rewards)[decided.request, decided.env]
+    return decided, compute_group_advantages(request_rewards, job_rewards)[
+        decided.request, decided.env
+    ]
 
 
-def _run_episodes(env: TauEnv, scorer: CandidateScorer, seed: int) -> tuple[Decided, NDArray[np.float64], NDArray[np.float64]]:
+def _run_episodes(
+    env: TauEnv, scorer: CandidateScorer, seed: int
+) -> tuple[Decided, NDArray[np.float64], NDArray[np.float64]]:
     """All decisions, the rewards for requests [R, N], and those for the job [N].
 
     Taus are drawn from the softmax of the scores, which is both PPO's policy and DQN's exploration.
@@ -141,23 +182,52 @@ def _run_episodes(env: TauEnv, scorer: CandidateScorer, seed: int) -> tuple[Deci
             drawn = torch.multinomial(log_probabilities.exp(), 1)
             actions[due] = drawn[:, 0].numpy()
             log_probability = log_probabilities.gather(1, drawn)[:, 0].numpy()
-            env_request_round = (due, np.full(len(due), len(request_rewards)), env.get_job_row("num_rounds")[due].astype(np.int64))
-            parts.append(Decided._make([*seen, actions[due], log_probability, *env_request_round, env.advise_taus()[due]]))
+            env_request_round = (
+                due,
+                np.full(len(due), len(request_rewards)),
+                env.get_job_row("num_rounds")[due].astype(np.int64),
+            )
+            parts.append(
+                Decided._make(
+                    [
+                        *seen,
+                        actions[due],
+                        log_probability,
+                        *env_request_round,
+                        env.advise_taus()[due],
+                    ]
+                )
+            )
 
         features, rewards, terminated, _, infos = env.step(actions)
         request_rewards.append(rewards - infos["job_reward"])
         job_rewards += infos["job_reward"]
         if terminated.any():
-            return Decided._make(map(np.concatenate, zip(*parts, strict=True))), np.array(request_rewards), job_rewards
+            return (
+                Decided._make(map(np.concatenate, zip(*parts, strict=True))),
+                np.array(request_rewards),
+                job_rewards,
+            )
 
 
 class TauPPO(PPO):
-    """PPO for tau.  It needs an SB3VecEnv of a TauEnv, and updates after each episode of all environments."""
+    """PPO for tau.
+
+    It needs an SB3VecEnv of a TauEnv, and updates after each episode of all environments.
+    """
 
     _has_samples = False
 
-    def collect_rollouts(self, env: VecEnv, callback: BaseCallback, rollout_buffer: RolloutBuffer, n_rollout_steps: int) -> bool:
-        """Run the episodes, and replace the rollout buffer by one with the decisions that took effect."""
+    def collect_rollouts(
+        self,
+        env: VecEnv,
+        callback: BaseCallback,
+        rollout_buffer: RolloutBuffer,
+        n_rollout_steps: int,
+    ) -> bool:
+        """Run the episodes, and replace the rollout buffer by one with the decisions that took
+        effect.
+        """
         callback.on_rollout_start()
         samples = play_episodes(self)
         self._has_samples = samples is not None
@@ -173,10 +243,17 @@ class TauPPO(PPO):
             super().train()
 
     def _build_buffer(self, decided: Decided, advantages: NDArray[np.float64]) -> DictRolloutBuffer:
-        buffer = DictRolloutBuffer(len(advantages), cast(Any, self.observation_space), self.action_space, device=self.device)
+        buffer = DictRolloutBuffer(
+            len(advantages),
+            cast(Any, self.observation_space),
+            self.action_space,
+            device=self.device,
+        )
+
         # For the buffer, all decisions are the steps of one environment.
         for name, array in buffer.observations.items():
             array[:, 0] = getattr(decided, name)
+
         buffer.actions[:, 0, 0] = decided.action
         buffer.log_probs[:, 0] = decided.log_probability
         buffer.advantages[:, 0] = advantages
@@ -185,19 +262,24 @@ class TauPPO(PPO):
 
 
 class TauDQN(ExploringDQN):
-    """DQN for tau, with n-step returns over rounds.  It needs an SB3VecEnv of a TauEnv.
+    """DQN for tau, with n-step returns over rounds. It needs an SB3VecEnv of a TauEnv.
 
-    After each episode of all environments, it copies the network to the target network, and takes its gradient steps.
+    After each episode of all environments, it copies the network to the target network, and takes
+    its gradient steps.
     """
 
     replay_buffer: DictReplayBuffer
 
     def _setup_model(self) -> None:
         # For the buffer, all decisions are the steps of one environment.
-        self.replay_buffer = DictReplayBuffer(self.buffer_size, cast(Any, self.observation_space), self.action_space, self.device)
+        self.replay_buffer = DictReplayBuffer(
+            self.buffer_size, cast(Any, self.observation_space), self.action_space, self.device
+        )
         super()._setup_model()
 
-    def collect_rollouts(self, env: VecEnv, callback: BaseCallback, *args: Any, **kwargs: Any) -> RolloutReturn:
+    def collect_rollouts(
+        self, env: VecEnv, callback: BaseCallback, *args: Any, **kwargs: Any
+    ) -> RolloutReturn:
         """Run the episodes, and add the decisions that took effect to the replay buffer."""
         callback.on_rollout_start()
         steps_before = self.num_timesteps
@@ -217,8 +299,13 @@ class TauDQN(ExploringDQN):
         later, is_over = find_later_samples(decided.env, NUM_RETURN_STEPS)
         rewards = returns - np.where(is_over, 0.0, returns[later])
         for row, later_row in enumerate(later):
-            seen, seen_later = ({name: getattr(decided, name)[index] for name in FEATURES} for index in (row, later_row))
-            self.replay_buffer.add(seen, seen_later, decided.action[row], rewards[row], is_over[row], [{}])
+            seen, seen_later = (
+                {name: getattr(decided, name)[index] for name in FEATURES}
+                for index in (row, later_row)
+            )
+            self.replay_buffer.add(
+                seen, seen_later, decided.action[row], rewards[row], is_over[row], [{}]
+            )
 
 
 def make_tau_agent(env: TauEnv, algo: Algorithm, seed: int) -> PPO | ExploringDQN:
@@ -229,4 +316,6 @@ def make_tau_agent(env: TauEnv, algo: Algorithm, seed: int) -> PPO | ExploringDQ
 
 
 def _to_tensors(*arrays: NDArray[Any]) -> ObsTensors:
-    return {name: torch.from_numpy(array).float() for name, array in zip(FEATURES, arrays, strict=True)}
+    return {
+        name: torch.from_numpy(array).float() for name, array in zip(FEATURES, arrays, strict=True)
+    }

@@ -1,1 +1,3 @@
-"""Policies that need the simulator: tuned rules, the clairvoyant bound, and the held-out episodes that judge them."""
+"""Policies that need the simulator: tuned rules, the clairvoyant bound, and the held-out episodes
+that judge them.
+"""

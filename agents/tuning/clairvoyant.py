@@ -1,10 +1,13 @@
-"""Clairvoyant: an estimate of what foresight can save, from rollouts in the simulator that know future arrivals and link rates.
+"""Clairvoyant: an estimate of what foresight can save, from rollouts in the simulator that know
+future arrivals and link rates.
 
-For every request it tries the candidates that the queue price likes best, each in a copy of the running episode.  There the queue price
-decides the next requests, with the arrivals and rates that will really come.  The candidate with the least total cost is executed.  This
-improves on the queue price, but it is not the optimum, so a policy can cost less.  Reports still call it a "bound".
+For every request it tries the candidates that the queue price likes best, each in a copy of the
+running episode. There the queue price decides the next requests, with the arrivals and rates that
+will really come. The candidate with the least total cost is executed. This improves on the queue
+price, but it is not the optimum, so a policy can cost less. Reports still call it a "bound".
 
-Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms for combinatorial optimization", 1997.
+Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms for combinatorial
+optimization", 1997.
 """
 
 from __future__ import annotations
@@ -28,7 +31,10 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_LATER = 15
-"""Number of later requests in each rollout.  More of them change the cost by less than its standard error."""
+"""Number of later requests in each rollout.
+
+More of them change the cost by less than its standard error.
+"""
 NUM_TRIED = 8
 """Number of candidates that are tried for each request."""
 _BLOCK = 128
@@ -36,7 +42,10 @@ _BLOCK = 128
 
 
 class ClairvoyantPlan(NamedTuple):
-    """The clairvoyant actions, [seeds, requests] each.  The two orders differ, because a device may ask about a later request first."""
+    """The clairvoyant actions, [seeds, requests] each.
+
+    The two orders differ, because a device may ask about a later request first.
+    """
 
     by_step: NDArray[np.int64]
     by_request: NDArray[np.int64]
@@ -50,15 +59,26 @@ def find_clairvoyant_actions(
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
 ) -> ClairvoyantPlan:
-    """The clairvoyant choice for each request, as indices into `decisions` (default: the action set).
+    """The clairvoyant choice for each request, as indices into `decisions` (default: the action
+    set).
 
-    It does not know which answers will be wrong, only how likely that is.
-    `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
-    event-driven simulator models, or with a training job or several devices.
+    It does not know which answers will be wrong, only how likely that is. `scenario` should have
+    tuned `queue_factors` (agents/tuning/queue_factors.py). Raises InvalidConfig for a scenario that
+    only the event-driven simulator models, or with a training job or several devices.
     """
-    others = {"a training job": scenario.job is not None, "several devices": scenario.topology.num_devices > 1}
-    if reasons := (*list_event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
-        raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
+    others = {
+        "a training job": scenario.job is not None,
+        "several devices": scenario.topology.num_devices > 1,
+    }
+    if reasons := (
+        *list_event_driven_features(scenario),
+        *(name for name, is_used in others.items() if is_used),
+    ):
+        raise InvalidConfig(
+            f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name}"
+            f" has {reasons[0]}"
+        )
+
     cost_model = build_action_set_costs(scenario, profile, split, decisions)
     check_no_cascades(cost_model)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
@@ -69,22 +89,35 @@ def find_clairvoyant_actions(
 
 
 def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> ClairvoyantPlan:
-    """Plan these episodes at once.  Each runs in several equal environments, and copy c tries the c-th best candidate."""
+    """Plan these episodes at once.
+
+    Each runs in several equal environments, and copy c tries the c-th best candidate.
+    """
     num_tried = min(NUM_TRIED, len(rule.decisions))
     envs = np.arange(len(seeds) * num_tried)  # [N]; the copies of an episode are adjacent
-    episode, rank = np.divmod(envs, num_tried)  # [N] each: the episode of an environment, and which copy of it that is
+    # [N] each: the episode of an environment, and which copy of it that is.
+    episode, rank = np.divmod(envs, num_tried)
     batch = EpisodeBatch(setup, len(envs))
     plan = ClairvoyantPlan(*np.zeros((2, len(seeds), batch.num_requests), np.int64))
-    batch.start(Pool(setup, seeds), episode, episode)  # both the workload and the links are those of the episode
+
+    # Both the workload and the links are those of the episode.
+    batch.start(Pool(setup, seeds), episode, episode)
     while not batch.over:
         raw = batch.observe()
-        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)  # [decisions, N]
-        cheapest_first = values.argsort(axis=0, kind="stable")  # [decisions, N] indices of decisions
+        # [decisions, N]
+        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)
+
+        # [decisions, N] indices of decisions.
+        cheapest_first = values.argsort(axis=0, kind="stable")
         tried = cheapest_first[rank, envs]  # [N] the decision that each environment tries
-        allowed = np.isfinite(values[tried, envs])  # [N]; fewer than `num_tried` decisions may be allowed
+
+        # [N]; fewer than `num_tried` decisions may be allowed.
+        allowed = np.isfinite(values[tried, envs])
         costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried), np.inf)
         best_rank = costs.reshape(len(seeds), num_tried).argmin(axis=1)  # [seeds]
-        winners = tried[rank == best_rank[episode]]  # [seeds] the decision of each episode's cheapest copy
+
+        # [seeds] the decision of each episode's cheapest copy.
+        winners = tried[rank == best_rank[episode]]
         plan.by_step[:, batch.index] = winners
         plan.by_request[episode, batch.asked["id"]] = winners[episode]
         batch.decide(winners[episode])  # all copies take it, so they stay equal
@@ -92,7 +125,9 @@ def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> Clairvo
 
 
 def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> FloatArray:
-    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of NUM_LATER more that the rule decides."""
+    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of NUM_LATER
+    more that the rule decides.
+    """
     cost = np.zeros(len(first))
     actions = first
     for index in range(NUM_LATER + 1):

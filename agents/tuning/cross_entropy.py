@@ -1,7 +1,8 @@
-"""The cross-entropy method, which searches for the positive factors that cost least in simulated episodes.
+"""The cross-entropy method, which searches for the positive factors that cost least in simulated
+episodes.
 
-Each round draws sets of factors from a log-normal distribution, and simulates all of them on the same episodes.
-It then fits the distribution to the best quarter.
+Each round draws sets of factors from a log-normal distribution, and simulates all of them on the
+same episodes. It then fits the distribution to the best quarter.
 
 Source: Rubinstein, "The cross-entropy method for combinatorial and continuous optimization", 1999.
 """
@@ -16,7 +17,7 @@ import numpy as np
 from drlctl.envs.observation_batch import FloatArray
 
 FIRST_SEED = 800_000
-"""Seed of the first episode.  Evaluations use others."""
+"""Seed of the first episode. Evaluations use others."""
 
 Simulation = Callable[[FloatArray, range], FloatArray]
 """C sets of factors [C, F] and the seeds of episodes -> the mean cost of each set [C]."""
@@ -36,7 +37,10 @@ class Effort(msgspec.Struct, frozen=True):
 
 
 def search_factors(
-    simulate: Simulation, start: Sequence[float], first_spread: float | Sequence[float], effort: Effort
+    simulate: Simulation,
+    start: Sequence[float],
+    first_spread: float | Sequence[float],
+    effort: Effort,
 ) -> tuple[FloatArray, range]:
     """The factors [F] that the search ends with, and unused seeds for the comparison at the end.
 

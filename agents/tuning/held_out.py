@@ -1,4 +1,6 @@
-"""Evaluation of policies during training: mean cost per request on held-out simulated episodes, the same for all policies."""
+"""Evaluation of policies during training: mean cost per request on held-out simulated episodes, the
+same for all policies.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +26,16 @@ from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 ActionSelector = Callable[[Features], NDArray[Any]]
-"""A policy on batches: features of N requests -> actions [N].  With a training job, actions are [N, 2]: decision, index of tau."""
+"""A policy on batches: features of N requests -> actions [N].
+
+With a training job, actions are [N, 2]: decision, index of tau.
+"""
 
 FIRST_SEED = 900_000
-"""Seed of the first held-out episode.  Training may draw the same seeds from all 32-bit numbers, but this is unlikely and harmless."""
+"""Seed of the first held-out episode.
+
+Training may draw the same seeds from all 32-bit numbers, but this is unlikely and harmless.
+"""
 
 
 class HeldOut:
@@ -67,44 +75,70 @@ class HeldOut:
         return self._sim.cost_model
 
     def costs(self, choose: ActionSelector) -> NDArray[np.float64]:
-        """Mean cost per request of each episode, [episodes].  Wrong predictions count by their measured probability.
+        """Mean cost per request of each episode, [episodes].
+
+        Wrong predictions count by their measured probability.
 
         The reward for a training job's progress is subtracted, which can make a cost negative.
         """
         return self._run(lambda raw: choose(self.encoder.encode(raw)), True)
 
-    def evaluate_policy(self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None) -> NDArray[np.float64]:
-        """Mean cost per request of each episode, [episodes], for a policy whose decisions are among those of the simulator.
+    def evaluate_policy(
+        self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None
+    ) -> NDArray[np.float64]:
+        """Mean cost per request of each episode, [episodes], for a policy whose decisions are among
+        those of the simulator.
 
         `with_job`: whether the reward for a training job's progress is subtracted.
-        Without `tau`, that job keeps its first tau.  Raises InvalidDecision for other decisions.
+        Without `tau`, that job keeps its first tau. Raises InvalidDecision for other decisions.
         """
         actions = np.array([self.cost_model.find(decision) for decision in policy.decisions])
         policy.reset(0)
         spec, rule = tau or (None, None)
         if rule is None:
             return self._run(lambda raw: actions[policy.choose(raw)], with_job, spec)
+
         rule.reset(0)
         job = self.cost_model.job
         assert job is not None, "a rule for tau needs a training job"
-        return self._run(lambda raw: np.stack([actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw))], axis=1), with_job, spec)
+        return self._run(
+            lambda raw: np.stack(
+                [actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw))], axis=1
+            ),
+            with_job,
+            spec,
+        )
 
-    def _run(self, act: Callable[[RawState], NDArray[Any]], with_job: bool, tau: TauSpec | None = None) -> NDArray[np.float64]:
+    def _run(
+        self, act: Callable[[RawState], NDArray[Any]], with_job: bool, tau: TauSpec | None = None
+    ) -> NDArray[np.float64]:
         raw = self._sim.reset(self._seeds, tau)
         total: NDArray[np.float64] = np.zeros(len(self._seeds))
         for _ in range(self._sim.num_requests):
             actions = act(raw)
             chosen, *tau_rows = np.atleast_2d(actions.T)
             step = self._sim.step(self._rules.enforce(raw, chosen), *tau_rows)
-            total -= (step.reward if with_job else step.reward - step.job_reward) / self._sim.num_requests
+            total -= (
+                step.reward if with_job else step.reward - step.job_reward
+            ) / self._sim.num_requests
             raw = step.raw
         return total
 
     def make_varied(self) -> HeldOut:
-        """The same number of new episodes, all with links and loads that differ from the scenario's."""
+        """The same number of new episodes, all with links and loads that differ from the
+        scenario's.
+        """
         first_seed = int(self._seeds[-1]) + 1
         decisions = self.cost_model.decisions
-        return HeldOut(self.scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed, varied_share=1)
+        return HeldOut(
+            self.scenario,
+            self._profile,
+            decisions,
+            len(self._seeds),
+            split=self._split,
+            first_seed=first_seed,
+            varied_share=1,
+        )
 
     def replace_first_tau(self, tau: int) -> HeldOut:
         """The same episodes with another initial tau of the training job."""
@@ -112,26 +146,41 @@ class HeldOut:
         scenario = self.scenario.replace_fit(replace(fit, tau=replace(fit.tau, tau=tau)))
         first_seed = int(self._seeds[0])
         decisions = self.cost_model.decisions
-        return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)
+        return HeldOut(
+            scenario,
+            self._profile,
+            decisions,
+            len(self._seeds),
+            split=self._split,
+            first_seed=first_seed,
+        )
 
 
 def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
-    """Whether `costs` are less than `others` of the same episodes, by more than two standard errors of the mean difference."""
+    """Whether `costs` are less than `others` of the same episodes, by more than two standard errors
+    of the mean difference.
+    """
     savings = others - costs
-    return len(savings) > 1 and bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
+    return len(savings) > 1 and bool(
+        savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings))
+    )
 
 
 def evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
     """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
     job = held_out.cost_model.job
     rule = QueuePrice(held_out.cost_model)
-    return {tau: float(held_out.replace_first_tau(tau).evaluate_policy(rule).mean()) for tau in (job.taus if job is not None else ())}
+    return {
+        tau: float(held_out.replace_first_tau(tau).evaluate_policy(rule).mean())
+        for tau in (job.taus if job is not None else ())
+    }
 
 
 def evaluate_references(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
-    The policies are greedy, the queue price and the pretrained policy.  With a training job, they keep its initial tau.
+    The policies are greedy, the queue price and the pretrained policy. With a training job, they
+    keep its initial tau.
     """
     model = held_out.cost_model
     policies: list[BatchPolicy] = [Greedy(model), QueuePrice(model), make_pretrained_policy(model)]

@@ -25,38 +25,69 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_ROUNDS, NUM_FACTORS = 4, 32
-"""In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this size."""
+"""In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this
+size.
+"""
 FIRST_SPREAD = 1.0
 """The standard deviation of the first round's logarithms."""
 
 
 def tune_prices(
-    weights: Weights, scenario: Scenario, profile: Profile, decisions: Sequence[Decision], num_steps: int, progress: Progress
+    weights: Weights,
+    scenario: Scenario,
+    profile: Profile,
+    decisions: Sequence[Decision],
+    num_steps: int,
+    progress: Progress,
 ) -> Weights | None:
-    """The network with other prices, which the caller should compare with the given one on new episodes.
+    """The network with other prices, which the caller should compare with the given one on new
+    episodes.
 
-    The search simulates about `num_steps` requests, but in a fleet at least one episode for each set of factors.
-    The result is None if that number is too small even for the episodes of one device.
+    The search simulates about `num_steps` requests, but in a fleet at least one episode for each
+    set of factors. The result is None if that number is too small even for the episodes of one
+    device.
     """
     steps_per_set = num_steps / (NUM_ROUNDS * NUM_FACTORS)
     if steps_per_set < scenario.workload.num_requests:
-        progress(f"{num_steps:,} steps for requests are too few to fit the pretrained policy's prices first", 0.0)
+        progress(
+            f"{num_steps:,} steps for requests are too few to fit the pretrained policy's prices"
+            " first",
+            0.0,
+        )
         return None
 
     progress("fitting the pretrained policy's prices", 0.0)
-    effort = Effort(NUM_ROUNDS, NUM_FACTORS, num_episodes=math.ceil(steps_per_set / scenario.num_requests))
+    effort = Effort(
+        NUM_ROUNDS, NUM_FACTORS, num_episodes=math.ceil(steps_per_set / scenario.num_requests)
+    )
     simulate = partial(_simulate_mean_costs, ScoringNetwork(*weights), scenario, profile, decisions)
-    factors, _ = search_factors(simulate, [1.0] * weights.shape.candidate_size, FIRST_SPREAD, effort)
+    factors, _ = search_factors(
+        simulate, [1.0] * weights.shape.candidate_size, FIRST_SPREAD, effort
+    )
 
     log_prices = weights.arrays["output_bias"] + np.log(factors).astype(np.float32)
     return Weights(weights.shape, {**weights.arrays, "output_bias": log_prices})
 
 
 def _simulate_mean_costs(
-    network: ScoringNetwork, scenario: Scenario, profile: Profile, decisions: Sequence[Decision], factors: FloatArray, seeds: range
+    network: ScoringNetwork,
+    scenario: Scenario,
+    profile: Profile,
+    decisions: Sequence[Decision],
+    factors: FloatArray,
+    seeds: range,
 ) -> FloatArray:
-    """The mean cost per request [C] with each row of `factors` [C, F], without the term of a training job."""
-    sim = choose_simulator(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
+    """The mean cost per request [C] with each row of `factors` [C, F], without the term of a
+    training job.
+    """
+    sim = choose_simulator(scenario)(
+        scenario,
+        profile,
+        len(factors) * len(seeds),
+        decisions=decisions,
+        expected_error=True,
+        pool_size=1,
+    )
     encoder = Encoder(sim.cost_model)
     factors_by_env = np.repeat(factors, len(seeds), axis=0).astype(np.float32)
 

@@ -1,14 +1,18 @@
-"""Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in simulated episodes.
+"""Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in
+simulated episodes.
 
-That rule adds to a request's cost the delay that it causes in the queues of device, uplink and edge.  Each of the three has a factor.
-The cross-entropy method (cross_entropy.py) searches for them.  At the end the result is compared on other episodes with the usual factors,
-with factors 1 and 0, and with high prices of the edge.  So the tuned rule is not worse than any of them,
-up to the error of the simulation.  Few rounds can stop far from the best factors, so single factors are then changed in large steps, as
-long as that saves cost.
+That rule adds to a request's cost the delay that it causes in the queues of device, uplink and
+edge. Each of the three has a factor. The cross-entropy method (cross_entropy.py) searches for them.
+At the end the result is compared on other episodes with the usual factors, with factors 1 and 0,
+and with high prices of the edge. So the tuned rule is not worse than any of them, up to the error
+of the simulation. Few rounds can stop far from the best factors, so single factors are then changed
+in large steps, as long as that saves cost.
 
-With several devices, the search includes the factors for fleets, and its result is compared with the usual factors.
+With several devices, the search includes the factors for fleets, and its result is compared with
+the usual factors.
 
-A second search then tunes the extended rule: the three factors again, and the seven LoadFactors. It is kept if it costs less.
+A second search then tunes the extended rule: the three factors again, and the seven LoadFactors. It
+is kept if it costs less.
 """
 
 from __future__ import annotations
@@ -35,11 +39,16 @@ _SPREAD = 1.0
 """Standard deviation of the first round's logarithms."""
 
 _AVOID_EDGE = ((3.0, 0.5, 40.0), (1.0, 0.3, 400.0))
-"""For an edge whose queue may grow before a request gets there.  Its best price is then far from where the search starts."""
+"""For an edge whose queue may grow before a request gets there.
+
+Its best price is then far from where the search starts.
+"""
 _LEAST_SAVING = 0.001
 """Share of the cost that a step must save."""
-_STEPS = np.array([(1, 1, 1), (2, 1, 1), (1 / 2, 1, 1), (1, 3, 1), (1, 1 / 3, 1), (1, 1, 3), (1, 1, 1 / 3)])
-"""Multipliers of the factors in a step.  The first changes nothing."""
+_STEPS = np.array(
+    [(1, 1, 1), (2, 1, 1), (1 / 2, 1, 1), (1, 3, 1), (1, 1 / 3, 1), (1, 1, 3), (1, 1, 1 / 3)]
+)
+"""Multipliers of the factors in a step. The first changes nothing."""
 
 _FAST, _SLOW = Effort(3, 24, 16, 72, 5), Effort(2, 8, 2, 6, 0)
 """The search's effort in the compiled and in the event-driven simulator."""
@@ -47,27 +56,53 @@ _FLEET_ROUNDS = 5
 """Rounds of the search for a fleet, which has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
 _FIRST_MARGIN = 0.3
-"""Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
+"""Initial `FleetFactors.first_margin` of the search.
+
+Its default is 0, from which a search in logarithms cannot start.
+"""
 _EXTENDED = Effort(6, 32, 8, 72, 0)
-_LOAD_START, _LOAD_SPREAD = (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0), (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5)
-"""The first distribution of LoadFactors. Their best values differ by orders of magnitude between scenarios."""
+_LOAD_START, _LOAD_SPREAD = (
+    (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0),
+    (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5),
+)
+"""The first distribution of LoadFactors.
+
+Their best values differ by orders of magnitude between scenarios.
+"""
 _LEAST_FACTOR = 0.05
 """A search in logarithms cannot start from 0."""
 
 
-def add_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
-    """The scenario with tuned factors for `decisions` (default: the action set); unchanged if it already has factors."""
-    if (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors) != (None, None, None):
+def add_queue_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
+) -> Scenario:
+    """The scenario with tuned factors for `decisions` (default: the action set); unchanged if it
+    already has factors.
+    """
+    if (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors) != (
+        None,
+        None,
+        None,
+    ):
         return scenario
+
     decisions = decisions or build_action_set_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
     tuned = tune_plain_heuristic(priced, profile, decisions)
     if not list_event_driven_features(scenario):
         tuned = extend_heuristic(tuned, profile, decisions)
-    return replace(scenario, queue_factors=tuned.queue_factors, fleet_factors=tuned.fleet_factors, load_factors=tuned.load_factors)
+
+    return replace(
+        scenario,
+        queue_factors=tuned.queue_factors,
+        fleet_factors=tuned.fleet_factors,
+        load_factors=tuned.load_factors,
+    )
 
 
-def tune_plain_heuristic(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
+def tune_plain_heuristic(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision]
+) -> Scenario:
     """The scenario with the best factors found for the rule that prunes."""
     if scenario.topology.num_devices == 1:
         return replace(scenario, queue_factors=tune_factors(scenario, profile, decisions))
@@ -76,25 +111,38 @@ def tune_plain_heuristic(scenario: Scenario, profile: Profile, decisions: Sequen
 
 
 def extend_heuristic(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
-    """A result of `tune_plain_heuristic` with the constants of the extended rule, or unchanged if that costs no less."""
+    """A result of `tune_plain_heuristic` with the constants of the extended rule, or unchanged if
+    that costs no less.
+    """
     assert tuned.queue_factors is not None
     effort = replace(
-        _EXTENDED, num_episodes=tuned.scale_episodes(_EXTENDED.num_episodes), num_final=tuned.scale_episodes(_EXTENDED.num_final)
+        _EXTENDED,
+        num_episodes=tuned.scale_episodes(_EXTENDED.num_episodes),
+        num_final=tuned.scale_episodes(_EXTENDED.num_final),
     )
 
     def simulate(rows: FloatArray, seeds: range) -> FloatArray:
-        return simulate_mean_costs(tuned, profile, decisions, rows[:, :3], seeds, load_factors=rows[:, 3:])
+        return simulate_mean_costs(
+            tuned, profile, decisions, rows[:, :3], seeds, load_factors=rows[:, 3:]
+        )
 
     start = (*np.maximum(tuned.queue_factors, _LEAST_FACTOR), *_LOAD_START)
     centre, seeds = search_factors(simulate, start, (_SPREAD,) * 3 + _LOAD_SPREAD, effort)
-    if simulate(centre[None], seeds) >= simulate_mean_costs(tuned, profile, decisions, np.array([tuned.queue_factors]), seeds):
+    if simulate(centre[None], seeds) >= simulate_mean_costs(
+        tuned, profile, decisions, np.array([tuned.queue_factors]), seeds
+    ):
         return tuned
     rounded = tuple(_round_factors(centre))
     return replace(tuned, queue_factors=rounded[:3], load_factors=rounded[3:])
 
 
-def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> QueueFactors:
-    """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
+def tune_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision]
+) -> QueueFactors:
+    """The best factors found for device, uplink and edge.
+
+    The same arguments give the same factors.
+    """
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
     centre, seeds = search_factors(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
@@ -105,20 +153,28 @@ def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decis
         if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
             break
         found = found * _STEPS[costs.argmin()]
+
     device, uplink, edge = _round_factors(found)
     return device, uplink, edge
 
 
-def tune_fleet_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> tuple[QueueFactors, FleetFactors]:
+def tune_fleet_factors(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision]
+) -> tuple[QueueFactors, FleetFactors]:
     """The best queue factors and fleet factors found for a scenario with several devices."""
     if list_event_driven_features(scenario):
         effort = _SLOW
     else:
         effort = replace(_FAST, num_rounds=_FLEET_ROUNDS)
-    num_episodes, num_final = (scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final))
+
+    num_episodes, num_final = (
+        scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final)
+    )
     effort = replace(effort, num_episodes=num_episodes, num_final=num_final)
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
-    # A row has the three queue factors, then the five of FleetFactors.  The last two of those are safety margins before the deadline.
+
+    # A row has the three queue factors, then the five of FleetFactors. The last two of those are
+    # safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = search_factors(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
@@ -138,15 +194,30 @@ def simulate_mean_costs(
     seeds: Sequence[int],
     load_factors: FloatArray | None = None,
 ) -> FloatArray:
-    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `compute_queue_cost`.
+    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].
+
+    Rows as for `compute_queue_cost`.
 
     `load_factors` [C, 7]: those of the extended rule.
     """
-    sim = choose_simulator(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(scenario)(
+        scenario,
+        profile,
+        len(factors) * len(seeds),
+        decisions=decisions,
+        expected_error=True,
+        pool_size=1,
+    )
     rule = QueuePrice(sim.cost_model, dtype=np.float32)
-    # Environment c * len(seeds) + s has row c of the factors, and seed s.  `each` has a column for each environment.
+
+    # Environment c * len(seeds) + s has row c of the factors, and seed s. `each` has a column for
+    # each environment.
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
-    of_load = None if load_factors is None else np.repeat(load_factors, len(seeds), axis=0).T.astype(np.float32)
+    of_load = (
+        None
+        if load_factors is None
+        else np.repeat(load_factors, len(seeds), axis=0).T.astype(np.float32)
+    )
     raw = sim.reset(np.tile(seeds, len(factors)))
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):

@@ -1,4 +1,5 @@
-"""Rules whose constants are chosen for a scenario in the simulator, on other episodes than those of evaluations.
+"""Rules whose constants are chosen for a scenario in the simulator, on other episodes than those of
+evaluations.
 
 The heuristics (agents/heuristics/) need only cost models.
 """
@@ -30,7 +31,13 @@ NUM_EPISODES = 64
 def find_best_fixed(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The candidate that costs least if it is taken for every request."""
     costs = simulate_fixed_costs(
-        HeldOut(scenario, profile, action_set.decisions, scenario.scale_episodes(NUM_EPISODES), first_seed=FIRST_SEED)
+        HeldOut(
+            scenario,
+            profile,
+            action_set.decisions,
+            scenario.scale_episodes(NUM_EPISODES),
+            first_seed=FIRST_SEED,
+        )
     )
     return Static("best-fixed", action_set.decisions[int(costs.mean(axis=1).argmin())])
 
@@ -38,16 +45,28 @@ def find_best_fixed(scenario: Scenario, profile: Profile, action_set: CostModel)
 def simulate_fixed_costs(held_out: HeldOut) -> FloatArray:
     """[D, episodes] mean cost per request if each candidate is taken for every request.
 
-    The row with the least mean is the best fixed decision in hindsight, which no policy can know in advance.
+    The row with the least mean is the best fixed decision in hindsight, which no policy can know in
+    advance.
     """
-    return np.array([held_out.evaluate_policy(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
+    return np.array(
+        [
+            held_out.evaluate_policy(Static("fixed", decision))
+            for decision in held_out.cost_model.decisions
+        ]
+    )
 
 
 def tune_queue_price(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The queue price with the scenario's factors, which are tuned if it has none."""
     tuned = add_queue_factors(scenario, profile, action_set.decisions)
-    return QueuePrice(build_cost_model(profile, tuned, action_set.decisions, action_set.split), "queue-price-tuned")
+    return QueuePrice(
+        build_cost_model(profile, tuned, action_set.decisions, action_set.split),
+        "queue-price-tuned",
+    )
 
 
-TUNED: dict[str, TunedFactory] = {"best-fixed": find_best_fixed, "queue-price-tuned": tune_queue_price}
+TUNED: dict[str, TunedFactory] = {
+    "best-fixed": find_best_fixed,
+    "queue-price-tuned": tune_queue_price,
+}
 """Name -> factory."""

@@ -1,7 +1,9 @@
-"""Find the constants of the rules for tau that cost least in simulated episodes, in which the queue price decides the requests.
+"""Find the constants of the rules for tau that cost least in simulated episodes, in which the queue
+price decides the requests.
 
-A rule sets tau, the local steps per round of a training job.  A `TauControl` is a rule with its constants.
-Each constant has a row of values to try.  A coordinate search moves one constant at a time along its row, as long as that saves cost.
+A rule sets tau, the local steps per round of a training job. A `TauControl` is a rule with its
+constants. Each constant has a row of values to try. A coordinate search moves one constant at a
+time along its row, as long as that saves cost.
 """
 
 from __future__ import annotations
@@ -26,17 +28,24 @@ from drlctl.runtime.profiling.profile import Profile
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
 """Number of tuning episodes in the compiled and in the event-driven simulator."""
 STEPS = (1, -1, 2, -2)
-"""Moves along a row.  A move by two places can skip a value that costs about the same."""
+"""Moves along a row. A move by two places can skip a value that costs about the same."""
 USUAL_ROUND_STEPS = 50
 """The time of a usual round, in local steps."""
 PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
-"""Values to try for phi, with which the adaptive rule (Wang et al., JSAC 2019) weighs the number of steps against client drift.
+"""Values to try for phi, with which the adaptive rule (Wang et al., JSAC 2019) weighs the number of
+steps against client drift.
 
-The bound of that paper grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
+The bound of that paper grows exponentially with tau, so a tau of 50 can need a phi near 1e-20.
+"""
 
 
-def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> list[Any]:
-    """One value of each row, such that no move in STEPS lowers `cost_of(*values)`.  `start`: the first index in each row."""
+def coordinate_search(
+    cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]
+) -> list[Any]:
+    """One value of each row, such that no move in STEPS lowers `cost_of(*values)`.
+
+    `start`: the first index in each row.
+    """
 
     def get_values(point: tuple[int, ...]) -> list[Any]:
         return [row[index] for row, index in zip(rows, point, strict=True)]
@@ -46,33 +55,55 @@ def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any
     while True:
         before = best
         for axis, row in enumerate(rows):
-            moved = [(*best[:axis], best[axis] + step, *best[axis + 1 :]) for step in STEPS if 0 <= best[axis] + step < len(row)]
+            moved = [
+                (*best[:axis], best[axis] + step, *best[axis + 1 :])
+                for step in STEPS
+                if 0 <= best[axis] + step < len(row)
+            ]
             best = min([best, *moved], key=cost_at)
         if best == before:
             return get_values(best)
 
 
 class TauTuner:
-    """Tunes rules for the training job of a scenario.  The same arguments give the same rules."""
+    """Tunes rules for the training job of a scenario. The same arguments give the same rules."""
 
-    def __init__(self, scenario: Scenario, profile: Profile, most_episodes: int = NUM_EPISODES, varied_share: float = 0.0) -> None:
+    def __init__(
+        self,
+        scenario: Scenario,
+        profile: Profile,
+        most_episodes: int = NUM_EPISODES,
+        varied_share: float = 0.0,
+    ) -> None:
         """`varied_share`: the share of the episodes with other links and loads than the scenario's."""
-        num_episodes = min(most_episodes, NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
-        self._held_out = HeldOut(scenario, profile, None, num_episodes, first_seed=FIRST_SEED, varied_share=varied_share)
+        num_episodes = min(
+            most_episodes,
+            NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES,
+        )
+        self._held_out = HeldOut(
+            scenario, profile, None, num_episodes, first_seed=FIRST_SEED, varied_share=varied_share
+        )
         job = self._held_out.cost_model.job
         assert job is not None, "rules for tau need a training job"
         self._job = job
         self._fit = scenario.fit
         self._workload = scenario.workload
-        self._episode_s = scenario.workload.num_requests / compute_mean_rate_per_s(scenario.workload)
-        self._median_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
+        self._episode_s = scenario.workload.num_requests / compute_mean_rate_per_s(
+            scenario.workload
+        )
+        self._median_bytes_per_s = compute_median_rate(
+            scenario.topology.uplink, profile.uplink, "uplink"
+        )
 
     def tune_fixed(self) -> TauControl:
         """The best of the job's taus."""
         return TauControl(make_fixed_tau(self._fit, self._job.taus[self._best_index]))
 
     def tune_adaptive(self) -> TauControl:
-        """The rule of Wang et al. with the best phi and budget.  The job ends when its budget is spent."""
+        """The rule of Wang et al. with the best phi and budget.
+
+        The job ends when its budget is spent.
+        """
 
         def make_control(phi: float, budget_s: float) -> TauControl:
             return TauControl(replace(make_adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
@@ -81,20 +112,29 @@ class TauTuner:
         return self._search(make_control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
 
     def tune_decreasing(self) -> TauControl:
-        """The rule that lowers tau as the loss falls (AdaComm), with the best first tau and the best interval between changes."""
+        """The rule that lowers tau as the loss falls (AdaComm), with the best first tau and the
+        best interval between changes.
+        """
         job = self._job
 
         def make_control(first_tau: int, interval_s: float) -> TauControl:
-            return TauControl(make_decided_tau(self._fit, first_tau), DecreasingTau(job.taus, first_tau, job.initial_loss, interval_s))
+            return TauControl(
+                make_decided_tau(self._fit, first_tau),
+                DecreasingTau(job.taus, first_tau, job.initial_loss, interval_s),
+            )
 
         intervals_s = [self._episode_s * 2.0**power for power in range(-4, 2)]
-        return self._search(make_control, [job.taus, intervals_s], [min(self._best_index + 1, len(job.taus) - 1), 3])
+        return self._search(
+            make_control, [job.taus, intervals_s], [min(self._best_index + 1, len(job.taus) - 1), 3]
+        )
 
     def tune_threshold(self) -> TauControl:
-        """The rule with one tau for each of four cases: the uplink is slow or fast, and the device is busy or quiet.
+        """The rule with one tau for each of four cases: the uplink is slow or fast, and the device
+        is busy or quiet.
 
-        The search has six rows: the four taus, then the thresholds for "slow" and "busy".  It starts with the best fixed tau, which
-        is also that of the first round, and with the middle thresholds.
+        The search has six rows: the four taus, then the thresholds for "slow" and "busy". It starts
+        with the best fixed tau, which is also that of the first round, and with the middle
+        thresholds.
         """
         first = make_decided_tau(self._fit, self._job.taus[self._best_index])
 
@@ -103,13 +143,23 @@ class TauTuner:
 
         load = self._workload
         slow_bytes_per_s = [self._median_bytes_per_s * 2.0**power for power in range(-3, 4)]
-        busy_per_s = [load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share for share in (0, 0.15, 0.3, 0.5, 0.75)]
-        return self._search(make_control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_index] * 4, 3, 2])
+        busy_per_s = [
+            load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share
+            for share in (0, 0.15, 0.3, 0.5, 0.75)
+        ]
+        return self._search(
+            make_control,
+            [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s],
+            [*[self._best_index] * 4, 3, 2],
+        )
 
     def tune_round_time(self) -> TauControl:
-        """The rule that follows the time of a round, with the best power and factor.  The first round has the job's first tau.
+        """The rule that follows the time of a round, with the best power and factor.
 
-        The factor is searched as the tau for a round of USUAL_ROUND_STEPS, which hardly depends on the power.
+        The first round has the job's first tau.
+
+        The factor is searched as the tau for a round of USUAL_ROUND_STEPS, which hardly depends on
+        the power.
         """
         job = self._job
 
@@ -121,20 +171,36 @@ class TauTuner:
         return self._search(make_control, [usual_taus, (0.25, 0.5, 0.75, 1.0, 1.25)], [8, 2])
 
     def tune_best_reactive(self) -> TauControl:
-        """The better of the two rules that need only the present observation, so that a network can imitate it."""
+        """The better of the two rules that need only the present observation, so that a network can
+        imitate it.
+        """
         return min(self.tune_threshold(), self.tune_round_time(), key=self._simulate_cost)
 
     @cached_property
     def _best_index(self) -> int:
         """The index of the cheapest fixed tau among the job's taus."""
-        costs = [self._simulate_cost(TauControl(make_fixed_tau(self._fit, tau))) for tau in self._job.taus]
+        costs = [
+            self._simulate_cost(TauControl(make_fixed_tau(self._fit, tau)))
+            for tau in self._job.taus
+        ]
         return costs.index(min(costs))
 
-    def _search(self, control: Callable[..., TauControl], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> TauControl:
-        return control(*coordinate_search(lambda *values: self._simulate_cost(control(*values)), rows, start))
+    def _search(
+        self,
+        control: Callable[..., TauControl],
+        rows: Sequence[Sequence[Any]],
+        start: Sequence[int],
+    ) -> TauControl:
+        return control(
+            *coordinate_search(lambda *values: self._simulate_cost(control(*values)), rows, start)
+        )
 
     def _simulate_cost(self, control: TauControl) -> float:
-        return float(self._held_out.evaluate_policy(QueuePrice(self._held_out.cost_model), tau=control).mean())
+        return float(
+            self._held_out.evaluate_policy(
+                QueuePrice(self._held_out.cost_model), tau=control
+            ).mean()
+        )
 
 
 TUNED_TAUS: dict[str, Callable[[TauTuner], TauControl]] = {

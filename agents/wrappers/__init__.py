@@ -1,1 +1,3 @@
-"""Wrappers of the vector environment, for training: requests only, tau only, and the adapter for stable-baselines3."""
+"""Wrappers of the vector environment, for training: requests only, tau only, and the adapter for
+stable-baselines3.
+"""

@@ -1,7 +1,8 @@
 """A saved agent of Stable-Baselines3 as a policy.
 
-The file is pickle, so loading it runs its code.  Only a command line or a device's own list of allowed policies may name it.
-It has no wrappers, but their traces: the agent's observation space, and the last observations of its training.
+The file is pickle, so loading it runs its code. Only a command line or a device's own list of
+allowed policies may name it. It has no wrappers, but their traces: the agent's observation space,
+and the last observations of its training.
 """
 
 from __future__ import annotations
@@ -26,50 +27,77 @@ NOT_HYPERPARAMETERS = frozenset({
     "tensorboard_log", "verbose",
 })  # fmt: skip
 """The public entries of an agent's file in which the training seeds of one policy may differ."""
-USE_A_FUNCTION = "its file has no wrappers, so give `drlctl.as_policy` a function and the wrapped environment (examples/own_agent.py)"
+USE_A_FUNCTION = (
+    "its file has no wrappers, so give `drlctl.as_policy` a function and the wrapped environment"
+    " (examples/own_agent.py)"
+)
 
 
 def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
-    """A factory of policies with the network in an agent's file, of any algorithm.  Raises InvalidInput."""
+    """A factory of policies with the network in an agent's file, of any algorithm.
+
+    Raises InvalidInput.
+    """
     try:
         saved: Any = load_from_zip_file(path, device="cpu")
         data, parameters, _ = saved
-        # The third argument is the schedule of the learning rate, which does not matter for deciding.
-        network = data["policy_class"](data["observation_space"], data["action_space"], lambda _: 0.0, **data["policy_kwargs"])
+        # The third argument is the schedule of the learning rate, which does not matter for
+        # deciding.
+        network = data["policy_class"](
+            data["observation_space"], data["action_space"], lambda _: 0.0, **data["policy_kwargs"]
+        )
         network.load_state_dict(parameters["policy"])
         network.predict(network.observation_space.sample())  # the first call is slow
     except Exception as exc:
-        raise InvalidInput(f"cannot load {path} as an agent of Stable-Baselines3: {type(exc).__name__}: {exc}") from exc
+        raise InvalidInput(
+            f"cannot load {path} as an agent of Stable-Baselines3: {type(exc).__name__}: {exc}"
+        ) from exc
+
     if not hasattr(network.action_space, "meaning"):
         raise InvalidInput(
-            f"{path} does not tell the decisions of its actions: train it in an environment of this drlctl whose actions decide requests,"
-            " or call it in a function as examples/own_agent.py does"
+            f"{path} does not tell the decisions of its actions: train it in an environment of this"
+            " drlctl whose actions decide requests, or call it in a function as"
+            " examples/own_agent.py does"
         )
     return partial(AgentPolicy, network, data)
 
 
 class AgentPolicy(FunctionPolicy):
-    """Takes the network's best action.  Of the wrappers, it reproduces `FlattenObservation` and `FilterObservation`."""
+    """Takes the network's best action.
 
-    def __init__(self, network: Any, data: Mapping[str, Any], decisions: CostModel, _action_set: CostModel) -> None:
+    Of the wrappers, it reproduces `FlattenObservation` and `FilterObservation`.
+    """
+
+    def __init__(
+        self, network: Any, data: Mapping[str, Any], decisions: CostModel, _action_set: CostModel
+    ) -> None:
         """`data`: the entries of the agent's file.
 
-        Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if it was trained on other observations.
+        Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if
+        it was trained on other observations.
         """
         super().__init__(network.predict, network.action_space.meaning, (), decisions)
         self._network = network
         self._memory = None
         """The state of a recurrent network."""
-        self.training_settings = {**self.training_settings, **_list_hyperparameters(data), "observations": network.observation_space}
+        self.training_settings = {
+            **self.training_settings,
+            **_list_hyperparameters(data),
+            "observations": network.observation_space,
+        }
 
         trained = network.observation_space
         if not _is_part_or_flat(trained, self._view.space):
             raise InvalidInput(
-                f"the agent was trained on observations in {_abbreviate(trained)}, but its view gives {_abbreviate(self._view.space)}."
-                f" If it is of an older drlctl, train it again. Otherwise {USE_A_FUNCTION}"
+                f"the agent was trained on observations in {_abbreviate(trained)}, but its view"
+                f" gives {_abbreviate(self._view.space)}. If it is of an older drlctl, train it"
+                f" again. Otherwise {USE_A_FUNCTION}"
             )
         if _seems_normalised(data, getattr(self._view, "exact_space", trained)):
-            raise InvalidInput(f"the agent was trained behind VecNormalize or another wrapper that changes observations; {USE_A_FUNCTION}")
+            raise InvalidInput(
+                "the agent was trained behind VecNormalize or another wrapper that changes"
+                f" observations; {USE_A_FUNCTION}"
+            )
 
     def reset(self, seed: int) -> None:
         """Start an episode."""
@@ -82,10 +110,15 @@ class AgentPolicy(FunctionPolicy):
             seen = spaces.flatten(self._view.space, seen)
 
         options = {}
-        if "action_masks" in self._network.predict.__code__.co_varnames:  # as in MaskablePPO of sb3-contrib
-            masks: Any = [features.mask] if features.tau_mask is None else [features.mask, features.tau_mask]
+        # As in MaskablePPO of sb3-contrib.
+        if "action_masks" in self._network.predict.__code__.co_varnames:
+            masks: Any = (
+                [features.mask] if features.tau_mask is None else [features.mask, features.tau_mask]
+            )
             options["action_masks"] = np.hstack(masks)
-        action, self._memory = self._network.predict(seen, self._memory, deterministic=True, **options)
+        action, self._memory = self._network.predict(
+            seen, self._memory, deterministic=True, **options
+        )
         return action
 
 
@@ -96,26 +129,36 @@ def _is_part_or_flat(trained: spaces.Space[Any], whole: spaces.Space[Any]) -> bo
 
 
 def _seems_normalised(data: Mapping[str, Any], space: spaces.Space[Any]) -> bool:
-    """Whether the last observations of the training may have been changed by a wrapper that keeps the observation space."""
+    """Whether the last observations of the training may have been changed by a wrapper that keeps
+    the observation space.
+    """
     last = data.get("_last_obs")
     if last is None:  # the agent is untrained
         return False
 
-    # On-policy algorithms keep original observations only behind VecNormalize.  It may scale just the rewards, which the bounds of
-    # the default features can tell, but not those of every view.
+    # On-policy algorithms keep original observations only behind VecNormalize. It may scale just
+    # the rewards, which the bounds of the default features can tell, but not those of every view.
     is_on_policy = "gae_lambda" in data
-    if is_on_policy and data["_last_original_obs"] is not None and not isinstance(space, spaces.Dict):
+    if (
+        is_on_policy
+        and data["_last_original_obs"] is not None
+        and not isinstance(space, spaces.Dict)
+    ):
         return True
 
     bounds: Any = spaces.flatten_space(space)
-    rows = np.array([spaces.flatten(space, take_row(last, index)) for index in range(data["n_envs"])])
+    rows = np.array(
+        [spaces.flatten(space, take_row(last, index)) for index in range(data["n_envs"])]
+    )
     return bool(((rows < bounds.low) | (rows > bounds.high)).any())
 
 
 def _list_hyperparameters(data: Mapping[str, Any]) -> dict[str, str]:
     """Name -> value as text, without memory addresses."""
     names = [name for name in data if not name.startswith("_") and name not in NOT_HYPERPARAMETERS]
-    return {name: re.sub(r" at 0x\w+", "", repr(data[name])) for name in (*names, "_total_timesteps")}
+    return {
+        name: re.sub(r" at 0x\w+", "", repr(data[name])) for name in (*names, "_total_timesteps")
+    }
 
 
 def _abbreviate(space: spaces.Space[Any]) -> str:

@@ -1,6 +1,7 @@
 """A function from observation to action as a policy.
 
-An action space of drlctl records the decisions of its actions and the view of observations, as its `meaning` (envs/offload.py).
+An action space of drlctl records the decisions of its actions and the view of observations, as its
+`meaning` (envs/offload.py).
 """
 
 from __future__ import annotations
@@ -25,13 +26,20 @@ from drlctl.runtime.messages import Decision, Observation
 class FunctionPolicy:
     """Encodes an observation as an environment does, and takes the function's action."""
 
-    def __init__(self, act: Callable[[Any], Any], meaning: Any, transforms: Sequence[Transform], decisions: CostModel) -> None:
+    def __init__(
+        self,
+        act: Callable[[Any], Any],
+        meaning: Any,
+        transforms: Sequence[Transform],
+        decisions: CostModel,
+    ) -> None:
         """Raises InvalidDecision if an action is not among the allowed `decisions`."""
         trained, self._job, view = meaning
         if forbidden := [decision for decision in trained if decision not in decisions]:
             raise InvalidDecision(
-                f"the agent has actions that are not allowed here, such as {forbidden[0].label()} of {forbidden[0].model!r}; train it with"
-                " this model, these techniques and these allowed losses"
+                f"the agent has actions that are not allowed here, such as {forbidden[0].label()}"
+                f" of {forbidden[0].model!r}; train it with this model, these techniques and these"
+                " allowed losses"
             )
 
         self._candidates = replace(decisions.restrict(trained), job=self._job)
@@ -55,7 +63,10 @@ class FunctionPolicy:
             self._act.reset(seed)
 
     def decide(self, observation: Observation) -> Decision:
-        """The decision of the action, with its tau if it has one and that is due.  Raises InvalidDecision for an invalid action."""
+        """The decision of the action, with its tau if it has one and that is due.
+
+        Raises InvalidDecision for an invalid action.
+        """
         raw = RawState.from_observation(observation)
         features = self._encoder.encode(raw)
         seen = take_row(self._view(raw, features), 0)
@@ -63,7 +74,9 @@ class FunctionPolicy:
             seen = transform(seen, self._is_first)
         self._is_first = False
 
-        index, *tau_row = check_action(self._action_space, self._choose(seen, features)).ravel().tolist()
+        index, *tau_row = (
+            check_action(self._action_space, self._choose(seen, features)).ravel().tolist()
+        )
         decision: Decision = self._candidates.decisions[index]
         if tau_row and observation.job is not None and observation.job.tau_due:
             return replace(decision, tau=self._job.taus[tau_row[0]])
@@ -73,24 +86,39 @@ class FunctionPolicy:
         return self._act(seen)
 
 
-def as_policy(act: Callable[[Any], Any], env: Any) -> Callable[[CostModel, CostModel], FunctionPolicy]:
-    """Make a custom policy from a function and the environment of its training, for `evaluate`, `simulate` and `--policy`.
+def as_policy(
+    act: Callable[[Any], Any], env: Any
+) -> Callable[[CostModel, CostModel], FunctionPolicy]:
+    """Make a custom policy from a function and the environment of its training, for `evaluate`,
+    `simulate` and `--policy`.
 
-    `act`: maps one observation of `env`, without a batch axis, to one action.  Its method `reset(seed)`, if any, begins each episode.
-    `env`: an environment of drlctl, single or vectorised.  The policy keeps its actions and its `view` in every scenario.
-    It also keeps `VecNormalize`, `VecFrameStack` and the observation wrappers of single environments, with their present statistics.
+    `act`: maps one observation of `env`, without a batch axis, to one action. Its method
+    `reset(seed)`, if any, begins each episode.
+    `env`: an environment of drlctl, single or vectorised. The policy keeps its actions and its
+    `view` in every scenario. It also keeps `VecNormalize`, `VecFrameStack` and the observation
+    wrappers of single environments, with their present statistics.
     Raises InvalidInput for any other wrapper that may change observations or actions.
     """
     inner, transforms = copy_wrappers(env)
-    space = inner.single_action_space if hasattr(inner, "single_action_space") else inner.action_space
+    space = (
+        inner.single_action_space if hasattr(inner, "single_action_space") else inner.action_space
+    )
     if not hasattr(space, "meaning"):
         raise InvalidInput(
-            f"expected an environment of Gymnasium or Stable-Baselines3 whose actions decide requests, got {type(inner).__name__};"
-            " score an agent that chooses only tau with drlctl.score_task"
+            "expected an environment of Gymnasium or Stable-Baselines3 whose actions decide"
+            f" requests, got {type(inner).__name__}; score an agent that chooses only tau with"
+            " drlctl.score_task"
         )
     return lambda decisions, _action_set: FunctionPolicy(act, space.meaning, transforms, decisions)
 
 
-def make_default_policy(act: Callable[[Any], Any], decisions: CostModel, _action_set: CostModel) -> FunctionPolicy:
-    """A function with the observations and actions of the scenario's default environment.  `_action_set` may be that of a bundle."""
-    return FunctionPolicy(act, (build_action_set(decisions).decisions, decisions.job, None), (), decisions)
+def make_default_policy(
+    act: Callable[[Any], Any], decisions: CostModel, _action_set: CostModel
+) -> FunctionPolicy:
+    """A function with the observations and actions of the scenario's default environment.
+
+    `_action_set` may be that of a bundle.
+    """
+    return FunctionPolicy(
+        act, (build_action_set(decisions).decisions, decisions.job, None), (), decisions
+    )

@@ -1,6 +1,8 @@
-"""Groups of adjacent environments that play the same episode, so that their rewards differ only by their decisions.
+"""Groups of adjacent environments that play the same episode, so that their rewards differ only by
+their decisions.
 
-Source: Glasserman, Yao, "Some guidelines and guarantees for common random numbers", Management Science 1992.
+Source: Glasserman, Yao, "Some guidelines and guarantees for common random numbers", Management
+Science 1992.
 """
 
 from __future__ import annotations
@@ -13,5 +15,8 @@ GROUP_SIZE = 8
 
 
 def draw_group_seeds(rng: np.random.Generator, num_envs: int, group_size: int = GROUP_SIZE) -> Any:
-    """A list with a seed for each environment, the same within a group.  `num_envs` is a multiple of `group_size`."""
+    """A list with a seed for each environment, the same within a group.
+
+    `num_envs` is a multiple of `group_size`.
+    """
     return rng.integers(2**32, size=num_envs // group_size).repeat(group_size).tolist()

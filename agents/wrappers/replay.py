@@ -1,4 +1,5 @@
-"""Copies of the observation wrappers around an environment, so that an agent sees the same in an evaluation as in its training.
+"""Copies of the observation wrappers around an environment, so that an agent sees the same in an
+evaluation as in its training.
 
 Wrappers of Stable-Baselines3 are known by name, because functions need neither it nor torch.
 """
@@ -16,7 +17,9 @@ from gymnasium.wrappers import FrameStackObservation, NormalizeObservation
 from drlctl.runtime.errors import InvalidInput
 
 Transform = Callable[[Any, bool], Any]
-"""Maps one observation, and whether it is the first of its episode, to the observation behind a wrapper."""
+"""Maps one observation, and whether it is the first of its episode, to the observation behind a
+wrapper.
+"""
 
 TRANSPARENT = frozenset({
     "ActionMasker", "Autoreset", "ClipReward", "DummyVecEnv", "Monitor", "NormalizeReward", "OrderEnforcing", "PassiveEnvChecker",
@@ -26,7 +29,8 @@ TRANSPARENT = frozenset({
 
 
 def copy_wrappers(env: Any) -> tuple[Any, list[Transform]]:
-    """The environment of drlctl inside `env`, and the transforms of its wrappers, the innermost first.
+    """The environment of drlctl inside `env`, and the transforms of its wrappers, the innermost
+    first.
 
     Raises InvalidInput for a wrapper that cannot be copied, or that may change actions.
     """
@@ -41,16 +45,21 @@ def copy_wrappers(env: Any) -> tuple[Any, list[Transform]]:
             transforms.insert(0, _Wrapped(env))
         elif name not in TRANSPARENT and not isinstance(env, gymnasium.RewardWrapper):
             raise InvalidInput(
-                f"cannot reproduce what {name} does to observations and actions; expected an environment of drlctl behind Gymnasium's"
-                " observation wrappers, VecNormalize or VecFrameStack. Give the environment without it, and do its work in your function"
+                f"cannot reproduce what {name} does to observations and actions; expected an"
+                " environment of drlctl behind Gymnasium's observation wrappers, VecNormalize or"
+                " VecFrameStack. Give the environment without it, and do its work in your function"
             )
+
         parts = vars(env)
         env = parts["envs"][0] if "envs" in parts else parts.get("venv", parts.get("env"))
     return env, transforms
 
 
 class _Source(gymnasium.Env[Any, Any]):
-    """An environment that returns the observation that it was given.  It has no reward, so a wrapper that needs one fails."""
+    """An environment that returns the observation that it was given.
+
+    It has no reward, so a wrapper that needs one fails.
+    """
 
     def __init__(self, space: gymnasium.Space[Any]) -> None:
         self.observation_space = space
@@ -77,7 +86,8 @@ class _Wrapped:
                 self(self._source.observation_space.sample(), is_first)
         except Exception as exc:
             raise InvalidInput(
-                f"{type(wrapper).__name__} needs more than the observations ({type(exc).__name__}: {exc}); replace it by a `view`"
+                f"{type(wrapper).__name__} needs more than the observations ({type(exc).__name__}:"
+                f" {exc}); replace it by a `view`"
             ) from exc
 
     def __call__(self, observation: Any, is_first: bool) -> Any:
@@ -92,7 +102,10 @@ def _freeze_normalisation(wrapper: Any) -> Transform:
 
 
 class _Stacked:
-    """`VecFrameStack`.  Its stack has a row for each environment, and all rows get the same observation."""
+    """`VecFrameStack`.
+
+    Its stack has a row for each environment, and all rows get the same observation.
+    """
 
     def __init__(self, wrapper: Any) -> None:
         self._stack = deepcopy(wrapper.stacked_obs)
@@ -103,7 +116,9 @@ class _Stacked:
         if is_first:
             stacked = self._stack.reset(rows)
         else:
-            stacked, _ = self._stack.update(rows, np.zeros(self._num_envs, bool), [{} for _ in range(self._num_envs)])
+            stacked, _ = self._stack.update(
+                rows, np.zeros(self._num_envs, bool), [{} for _ in range(self._num_envs)]
+            )
         return take_row(stacked, 0)
 
 

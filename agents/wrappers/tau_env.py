@@ -1,7 +1,9 @@
-"""The vector environment that trains the policy for a training job's tau, its local steps per round.
+"""The vector environment that trains the policy for a training job's tau, its local steps per
+round.
 
-A trained policy decides the requests.  Environments form groups that all run the same episode, with the same arrivals and links, so that
-their rewards differ only by their taus (agents/training/tau_agents.py).
+A trained policy decides the requests. Environments form groups that all run the same episode, with
+the same arrivals and links, so that their rewards differ only by their taus
+(agents/training/tau_agents.py).
 """
 
 from __future__ import annotations
@@ -26,22 +28,32 @@ _SALT = 0x7A5
 
 
 class TauEnv(OffloadWrapper):
-    """Wraps environments with a training job.  An action is an index into the job's `taus`, and `choose` decides the requests.
+    """Wraps environments with a training job.
+
+    An action is an index into the job's `taus`, and `choose` decides the requests.
 
     `adviser` is a rule without memory, which the agent may imitate.
-    When no tau is to be decided, the mask allows only one action.  Call `reset` before each episode.
+    When no tau is to be decided, the mask allows only one action. Call `reset` before each episode.
     Raises InvalidConfig unless the number of environments is a multiple of GROUP_SIZE.
     """
 
     def __init__(self, env: OffloadVectorEnv, choose: ActionSelector, adviser: TauRule) -> None:
         super().__init__(env)
         if self.num_envs % GROUP_SIZE:
-            raise InvalidConfig(f"tau is learned in groups of {GROUP_SIZE} environments, expected a multiple of it, got {self.num_envs}")
+            raise InvalidConfig(
+                f"tau is learned in groups of {GROUP_SIZE} environments, expected a multiple of it,"
+                f" got {self.num_envs}"
+            )
+
         space = env.single_observation_space
         actions = env.single_action_space
         assert isinstance(space, spaces.Dict)
-        assert isinstance(actions, spaces.MultiDiscrete), "without a training job there is no tau to decide"
-        self.single_observation_space = spaces.Dict({"state": space["state"], "candidates": space["taus"], "mask": space["tau_mask"]})
+        assert isinstance(actions, spaces.MultiDiscrete), (
+            "without a training job there is no tau to decide"
+        )
+        self.single_observation_space = spaces.Dict(
+            {"state": space["state"], "candidates": space["taus"], "mask": space["tau_mask"]}
+        )
         self.single_action_space = spaces.Discrete(int(actions.nvec[1]))
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
@@ -61,19 +73,29 @@ class TauEnv(OffloadWrapper):
         """[N] the taus that the adviser would choose now."""
         return self._adviser.choose_taus(self._offload.raw)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[FeatureDict, dict[str, Any]]:
         """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
         if seed is not None:
             self._rng = np.random.default_rng([seed, _SALT])
-        features, infos = super().reset(seed=draw_group_seeds(self._rng, self.num_envs), options=options)
+        features, infos = super().reset(
+            seed=draw_group_seeds(self._rng, self.num_envs), options=options
+        )
         return self._select_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and apply the chosen values of tau."""
-        features, rewards, terminated, truncated, infos = super().step(np.stack([self._choose(self._features), actions], axis=1))
+        features, rewards, terminated, truncated, infos = super().step(
+            np.stack([self._choose(self._features), actions], axis=1)
+        )
         infos.pop("final_obs", None)  # it has other features
         return self._select_tau_features(features), rewards, terminated, truncated, infos
 
     def _select_tau_features(self, features: FeatureDict) -> FeatureDict:
         self._features = Features(**features)
-        return {"state": features["state"], "candidates": features["taus"], "mask": features["tau_mask"]}
+        return {
+            "state": features["state"],
+            "candidates": features["taus"],
+            "mask": features["tau_mask"],
+        }

@@ -22,15 +22,20 @@ class SB3VecEnv(VecEnv):
     """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
-        """With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that `make_sb3_vec` describes."""
+        """With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that
+        `make_sb3_vec` describes.
+        """
         assert env.metadata["autoreset_mode"] == AutoresetMode.SAME_STEP
         self.env = env  # before the base class reads its attributes
         self._details = details
         super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)
 
     def reset(self) -> VecEnvObs:
-        """Start new episodes, from the seed passed to `seed()` if there was one since the last reset."""
-        features, _ = self.env.reset(seed=self._seeds[0])  # like `VecEnv.seed`, Gymnasium uses seed, seed + 1, ...
+        """Start new episodes, from the seed passed to `seed()` if there was one since the last
+        reset.
+        """
+        # Like `VecEnv.seed`, Gymnasium uses seed, seed + 1, ...
+        features, _ = self.env.reset(seed=self._seeds[0])
         self._reset_seeds()
         return features
 
@@ -39,12 +44,17 @@ class SB3VecEnv(VecEnv):
         self._actions = actions
 
     def step_wait(self) -> VecEnvStepReturn:
-        """Features, rewards [N], dones [N], and an info for each environment, with `terminal_observation` at an episode's end."""
+        """Features, rewards [N], dones [N], and an info for each environment, with
+        `terminal_observation` at an episode's end.
+        """
         features, rewards, terminated, truncated, vector_infos = self.env.step(self._actions)
-        infos: list[dict[str, Any]] = self._make_details() if self._details else [{} for _ in range(self.num_envs)]
+        infos: list[dict[str, Any]] = (
+            self._make_details() if self._details else [{} for _ in range(self.num_envs)]
+        )
         if "is_replaced" in vector_infos:
             for info, is_replaced in zip(infos, vector_infos["is_replaced"].tolist(), strict=True):
                 info["is_replaced"] = is_replaced
+
         dones = terminated | truncated
         if "final_obs" in vector_infos:
             last = vector_infos["final_obs"]
@@ -53,7 +63,10 @@ class SB3VecEnv(VecEnv):
                     one = {name: array[index] for name, array in last.items()}
                 else:
                     one = last[index]
-                infos[index] |= {"terminal_observation": one, "TimeLimit.truncated": bool(truncated[index])}
+                infos[index] |= {
+                    "terminal_observation": one,
+                    "TimeLimit.truncated": bool(truncated[index]),
+                }
         return features, rewards.astype(np.float32), dones, infos
 
     def close(self) -> None:
@@ -68,13 +81,26 @@ class SB3VecEnv(VecEnv):
         """Set the environment's attribute, which all indices share."""
         setattr(self._find_owner(attr_name), attr_name, value)
 
-    def env_method(self, method_name: str, *method_args: Any, indices: VecEnvIndices = None, **method_kwargs: Any) -> list[Any]:
-        """Call the environment's method once.  Each index gets its row of an array, and otherwise the whole result."""
+    def env_method(
+        self,
+        method_name: str,
+        *method_args: Any,
+        indices: VecEnvIndices = None,
+        **method_kwargs: Any,
+    ) -> list[Any]:
+        """Call the environment's method once.
+
+        Each index gets its row of an array, and otherwise the whole result.
+        """
         result = getattr(self._find_owner(method_name), method_name)(*method_args, **method_kwargs)
         by_row = isinstance(result, np.ndarray) and len(result) == self.num_envs
         return [result[index] if by_row else result for index in self._get_indices(indices)]
 
-    def env_is_wrapped(self, wrapper_class: type[gymnasium.Wrapper[Any, Any, Any, Any]], indices: VecEnvIndices = None) -> list[bool]:
+    def env_is_wrapped(
+        self,
+        wrapper_class: type[gymnasium.Wrapper[Any, Any, Any, Any]],
+        indices: VecEnvIndices = None,
+    ) -> list[bool]:
         """False: wrappers of single environments do not apply."""
         return [False for _ in self._get_indices(indices)]
 
@@ -89,7 +115,10 @@ class SB3VecEnv(VecEnv):
         env = cast(OffloadVectorEnv, self.env.unwrapped)
         ended = env.ended
         raw = env.raw.matrix.T.tolist()
-        sums = {name: np.bincount(ended.env, costs, self.num_envs).tolist() for name, costs in ended.terms.items()}
+        sums = {
+            name: np.bincount(ended.env, costs, self.num_envs).tolist()
+            for name, costs in ended.terms.items()
+        }
         infos: list[dict[str, Any]] = [
             {
                 "outcomes": [],
@@ -99,6 +128,10 @@ class SB3VecEnv(VecEnv):
             for index, row in enumerate(raw)
         ]
         columns = (ended.env, ended.request, ended.cost, ended.latency_s, ended.answered)
-        for index, request, cost, latency_s, answered in zip(*(column.tolist() for column in columns), strict=True):
-            infos[index]["outcomes"].append({"request": request, "cost": cost, "latency_s": latency_s, "answered": answered})
+        for index, request, cost, latency_s, answered in zip(
+            *(column.tolist() for column in columns), strict=True
+        ):
+            infos[index]["outcomes"].append(
+                {"request": request, "cost": cost, "latency_s": latency_s, "answered": answered}
+            )
         return infos

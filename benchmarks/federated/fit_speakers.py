@@ -2,11 +2,12 @@
 
     python -m benchmarks.federated.fit_speakers RECORDINGS [--flower PYTHON]
 
-RECORDINGS has the files DIGIT_SPEAKER_INDEX.wav of the Free Spoken Digit Dataset.  Each speaker holds back the indices 0 to 4, its test
-set.  PYTHON has flwr, torch and scipy.  Both systems start from the same weights, and take one epoch of AdamW per round.
-Time is from the start of the first process to the file with the weights.  Bytes are those of the loopback interface of a network
-namespace.  Memory is the peak of the sum of all processes' PSS.  CPU time is that of all processes; a busy host changes it less than the
-time.  Plain PyTorch measures the accuracy of both results.
+RECORDINGS has the files DIGIT_SPEAKER_INDEX.wav of the Free Spoken Digit Dataset. Each speaker
+holds back the indices 0 to 4, its test set. PYTHON has flwr, torch and scipy. Both systems start
+from the same weights, and take one epoch of AdamW per round. Time is from the start of the first
+process to the file with the weights. Bytes are those of the loopback interface of a network
+namespace. Memory is the peak of the sum of all processes' PSS. CPU time is that of all processes; a
+busy host changes it less than the time. Plain PyTorch measures the accuracy of both results.
 """
 
 from __future__ import annotations
@@ -51,7 +52,13 @@ def arrange(recordings: Path, work: Path) -> list[Path]:
     """A folder for each speaker: PART/DIGIT/FILE."""
     for file in recordings.rglob("*.wav"):
         digit, speaker, index = file.stem.split("_")
-        folder = work / "speakers" / speaker / ("test" if int(index) < NUM_HELD_BACK else "train") / digit
+        folder = (
+            work
+            / "speakers"
+            / speaker
+            / ("test" if int(index) < NUM_HELD_BACK else "train")
+            / digit
+        )
         folder.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, folder)
     return sorted((work / "speakers").iterdir())
@@ -63,7 +70,11 @@ def processes(work: Path) -> Iterator[Start]:
     with ExitStack() as stack, (work / "log").open("ab") as log:
 
         def start(*command: object) -> subprocess.Popen[bytes]:
-            process = stack.enter_context(subprocess.Popen(list(map(str, command)), cwd=work, stdout=subprocess.PIPE, stderr=log))
+            process = stack.enter_context(
+                subprocess.Popen(
+                    list(map(str, command)), cwd=work, stdout=subprocess.PIPE, stderr=log
+                )
+            )
             stack.callback(process.kill)
             return process
 
@@ -111,30 +122,79 @@ def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> N
 
     def await_line(process: subprocess.Popen[bytes], text: bytes) -> None:
         assert process.stdout is not None
-        assert any(text in line for line in process.stdout), "a machine has not started; see the log"
+        assert any(text in line for line in process.stdout), (
+            "a machine has not started; see the log"
+        )
 
-    await_line(start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7003"), b"drlctl join")
-    token = finish(start(*DRLCTL, "token", "new", "device", "--uses", len(speakers), *site)).split()[2]
+    await_line(
+        start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7003"), b"drlctl join"
+    )
+    token = finish(
+        start(*DRLCTL, "token", "new", "device", "--uses", len(speakers), *site)
+    ).split()[2]
     devices = []
     for number, folder in enumerate(speakers):
-        own = ("--name", folder.name, "--data", f"{model}={folder}", "--allow-network", FACTORY, "--train-on", "cpu:1")
-        ports = ("--listen", f"tcp://127.0.0.1:{7200 + number}", "--http", f"127.0.0.1:{8100 + number}")
-        devices.append(start("env", f"DRLCTL_MACHINE={folder.name}-{seed}", *DRLCTL, "join", token, *own, *ports))
+        own = (
+            "--name",
+            folder.name,
+            "--data",
+            f"{model}={folder}",
+            "--allow-network",
+            FACTORY,
+            "--train-on",
+            "cpu:1",
+        )
+        ports = (
+            "--listen",
+            f"tcp://127.0.0.1:{7200 + number}",
+            "--http",
+            f"127.0.0.1:{8100 + number}",
+        )
+        devices.append(
+            start(
+                "env", f"DRLCTL_MACHINE={folder.name}-{seed}", *DRLCTL, "join", token, *own, *ports
+            )
+        )
     for device in devices:
         await_line(device, b"ready")
-    print(finish(start(*DRLCTL, "fit", *site, "--rounds", rounds, "--seed", seed, "--name", model, "--no-build")))  # nor does Flower build
+    # Nor does Flower build.
+    print(
+        finish(
+            start(
+                *DRLCTL,
+                "fit",
+                *site,
+                "--rounds",
+                rounds,
+                "--seed",
+                seed,
+                "--name",
+                model,
+                "--no-build",
+            )
+        )
+    )
 
 
 def with_flower(python: Path, speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
     program = (python, HERE / "flower_job.py")
-    server = start(*program, "server", len(speakers), rounds, f"first-{seed}.safetensors", f"flower-{seed}.safetensors")
+    server = start(
+        *program,
+        "server",
+        len(speakers),
+        rounds,
+        f"first-{seed}.safetensors",
+        f"flower-{seed}.safetensors",
+    )
     for number, folder in enumerate(speakers):
         start(*program, "client", folder, 1000 * seed + number)
     finish(server)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("recordings", type=Path)
     parser.add_argument("--flower", type=Path, metavar="PYTHON")
     parser.add_argument("--rounds", type=int, default=20)
@@ -144,9 +204,15 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     work = Path(tempfile.mkdtemp(prefix="drlctl-speakers-"))
     print(f"data, runs and log: {work}")
-    os.environ |= {"DRLCTL_MODELS": str(work / "models"), "DRLCTL_CACHE": str(work / "cache"), "FLWR_TELEMETRY_ENABLED": "0"}
+    os.environ |= {
+        "DRLCTL_MODELS": str(work / "models"),
+        "DRLCTL_CACHE": str(work / "cache"),
+        "FLWR_TELEMETRY_ENABLED": "0",
+    }
     for folder in Path(drlctl.__file__).parent.iterdir():  # as pip has done for Flower
-        compileall.compile_dir(folder, quiet=2) if folder.is_dir() else compileall.compile_file(folder, quiet=2)
+        compileall.compile_dir(folder, quiet=2) if folder.is_dir() else compileall.compile_file(
+            folder, quiet=2
+        )
     shutil.copy(HERE / "speech_network.py", work)
     (work / "digits.txt").write_text("\n".join("0123456789"))
     speakers = arrange(given.recordings, work)
@@ -159,18 +225,42 @@ def main() -> None:
     for seed in given.seeds:
         plain(sys.executable, HERE / "flower_job.py", "first", seed, f"first-{seed}.safetensors")
         sound = ("--input", "1x8000", "--sampling-rate", 8000, "--classes", "digits.txt")
-        plain(*DRLCTL, "models", "add", FACTORY, "--weights", f"first-{seed}.safetensors", "--name", f"listener-{seed}", *sound)
-        systems = {"drlctl": (partial(with_drlctl, speakers, given.rounds, seed), work / f"runs/listener-{seed}/weights.safetensors")}
+        plain(
+            *DRLCTL,
+            "models",
+            "add",
+            FACTORY,
+            "--weights",
+            f"first-{seed}.safetensors",
+            "--name",
+            f"listener-{seed}",
+            *sound,
+        )
+        systems = {
+            "drlctl": (
+                partial(with_drlctl, speakers, given.rounds, seed),
+                work / f"runs/listener-{seed}/weights.safetensors",
+            )
+        }
         if given.flower:
-            systems["Flower"] = (partial(with_flower, given.flower, speakers, given.rounds, seed), work / f"flower-{seed}.safetensors")
+            systems["Flower"] = (
+                partial(with_flower, given.flower, speakers, given.rounds, seed),
+                work / f"flower-{seed}.safetensors",
+            )
         for name, (run, result) in systems.items():
             cost = measure(run, result, work)
-            accuracy = float(plain(sys.executable, HERE / "flower_job.py", "judge", result, *speakers))
+            accuracy = float(
+                plain(sys.executable, HERE / "flower_job.py", "judge", result, *speakers)
+            )
             figures = (cost.seconds, cost.cpu_s, cost.sent_bytes / 1e6, cost.memory_bytes / 1e6)
-            rows.append(f"| {name} | {seed} | {accuracy:.1%} | {' | '.join(f'{figure:.0f}' for figure in figures)} |")
+            rows.append(
+                f"| {name} | {seed} | {accuracy:.1%} |"
+                f" {' | '.join(f'{figure:.0f}' for figure in figures)} |"
+            )
             print(rows[-1])
     print(
-        "\n| system | seed | accuracy | seconds | CPU seconds | MB sent | MB of memory |\n|---|---|---|---|---|---|---|",
+        "\n| system | seed | accuracy | seconds | CPU seconds | MB sent | MB of memory |\n"
+        "|---|---|---|---|---|---|---|",
         *sorted(rows),
         sep="\n",
     )

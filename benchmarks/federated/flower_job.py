@@ -1,9 +1,10 @@
-"""The job of fit_speakers.py in Flower and plain PyTorch.  It imports nothing of drlctl.
+"""The job of fit_speakers.py in Flower and plain PyTorch. It imports nothing of drlctl.
 
     flower_job.py first SEED FILE | server CLIENTS ROUNDS FIRST LAST | client FOLDER SEED | judge FILE FOLDER...
 
-It uses `start_server` and `start_client`, whose processes stay and keep their data.  The server imports no torch.
-A client has one thread and takes its examples in the same order as in drlctl, so that chance does not decide which system is more accurate.
+It uses `start_server` and `start_client`, whose processes stay and keep their data. The server
+imports no torch. A client has one thread and takes its examples in the same order as in drlctl, so
+that chance does not decide which system is more accurate.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ def read(folder: Path) -> tuple[Any, Any]:
 
 
 def first(seed: str, file: str) -> None:
-    save_file({name: value.numpy() for name, value in make_network(int(seed)).state_dict().items()}, file)
+    save_file(
+        {name: value.numpy() for name, value in make_network(int(seed)).state_dict().items()}, file
+    )
 
 
 def server(num_clients: str, rounds: str, first_file: str, last_file: str) -> None:
@@ -51,9 +54,19 @@ def server(num_clients: str, rounds: str, first_file: str, last_file: str) -> No
     def keep(_round: int, arrays: list[np.ndarray], _config: object) -> None:
         last[:] = arrays
 
-    everybody = dict.fromkeys(("min_fit_clients", "min_evaluate_clients", "min_available_clients"), int(num_clients))
-    strategy = flwr.server.strategy.FedAvg(initial_parameters=flwr.common.ndarrays_to_parameters(weights), evaluate_fn=keep, **everybody)
-    flwr.server.start_server(server_address=ADDRESS, config=flwr.server.ServerConfig(num_rounds=int(rounds)), strategy=strategy)
+    everybody = dict.fromkeys(
+        ("min_fit_clients", "min_evaluate_clients", "min_available_clients"), int(num_clients)
+    )
+    strategy = flwr.server.strategy.FedAvg(
+        initial_parameters=flwr.common.ndarrays_to_parameters(weights),
+        evaluate_fn=keep,
+        **everybody,
+    )
+    flwr.server.start_server(
+        server_address=ADDRESS,
+        config=flwr.server.ServerConfig(num_rounds=int(rounds)),
+        strategy=strategy,
+    )
     save_file(dict(zip(names, last, strict=True)), last_file)
 
 
@@ -71,9 +84,13 @@ def client(folder: str, seed: str) -> None:
     def load(arrays: list[np.ndarray]) -> None:
         network.load_state_dict(dict(zip(names, map(torch.tensor, arrays), strict=True)))
 
-    def fit(_self: object, arrays: list[np.ndarray], _config: object) -> tuple[list[np.ndarray], int, dict[str, float]]:
+    def fit(
+        _self: object, arrays: list[np.ndarray], _config: object
+    ) -> tuple[list[np.ndarray], int, dict[str, float]]:
         load(arrays)
-        optimiser = torch.optim.AdamW(network.train().parameters(), lr=1e-3, weight_decay=0.0, fused=True)
+        optimiser = torch.optim.AdamW(
+            network.train().parameters(), lr=1e-3, weight_decay=0.0, fused=True
+        )
         order = np.random.default_rng([int(seed), next(epochs)]).permutation(len(labels))
         for batch in torch.split(torch.from_numpy(order), BATCH)[: len(labels) // BATCH]:
             optimiser.zero_grad()
@@ -81,7 +98,9 @@ def client(folder: str, seed: str) -> None:
             optimiser.step()
         return [network.state_dict()[name].numpy() for name in names], len(labels), {}
 
-    def evaluate(_self: object, arrays: list[np.ndarray], _config: object) -> tuple[float, int, dict[str, float]]:
+    def evaluate(
+        _self: object, arrays: list[np.ndarray], _config: object
+    ) -> tuple[float, int, dict[str, float]]:
         load(arrays)
         with torch.no_grad():
             logits = network.eval()(held_back[0])
@@ -100,7 +119,9 @@ def judge(file: str, *folders: str) -> None:
 
     network = make_network().eval()
     network.load_state_dict({name: torch.tensor(value) for name, value in load_file(file).items()})
-    sounds, labels = map(torch.cat, zip(*(read(Path(folder) / "test") for folder in folders), strict=True))
+    sounds, labels = map(
+        torch.cat, zip(*(read(Path(folder) / "test") for folder in folders), strict=True)
+    )
     with torch.no_grad():
         print((network(sounds).argmax(1) == labels).float().mean().item())
 

@@ -1,15 +1,18 @@
-"""Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of docs/train/federated-learning.md.
+"""Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of
+docs/train/federated-learning.md.
 
     python -m benchmarks.federated.shops PHOTOS [--per-product 8] [--no-canary]
 
-PHOTOS has the folders train, val and test, each with a subfolder of JPEG files for each product.  Two of the three shops sell a product,
-and each has half of its images in `train`.  The edge has some of `val`, to quantise the model.  Requests are images of `test`.
+PHOTOS has the folders train, val and test, each with a subfolder of JPEG files for each product.
+Two of the three shops sell a product, and each has half of its images in `train`. The edge has some
+of `val`, to quantise the model. Requests are images of `test`.
 
-Each host is a network namespace with an empty home folder.  The first shop is behind NAT, and is killed during the job.  The exit code
-is 1 if a statement at the end is false.  Needs what benchmarks/operations/joining.py needs, the extras `hub` and `train`, and the Hugging Face hub.
+Each host is a network namespace with an empty home folder. The first shop is behind NAT, and is
+killed during the job. The exit code is 1 if a statement at the end is false. Needs what
+benchmarks/operations/joining.py needs, the extras `hub` and `train`, and the Hugging Face hub.
 
-The links are encrypted, so the kernel's counters judge what leaves a shop.  Heartbeats and reports vary, so the counters cannot exclude
-single images.  A search of the other hosts' files adds to them.
+The links are encrypted, so the kernel's counters judge what leaves a shop. Heartbeats and reports
+vary, so the counters cannot exclude single images. A search of the other hosts' files adds to them.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ UPLINK_MBIT = 4.0
 PERIOD_S = 0.5
 """Time between two requests of a shop."""
 NUM_JUDGED = 100
-"""Requests of each shop before the job, and after the release.  They are the same images."""
+"""Requests of each shop before the job, and after the release. They are the same images."""
 NUM_SAMPLES = 100
 NUM_FEATURES = 512
 """Inputs of the last layer of ResNet-18."""
@@ -58,7 +61,9 @@ LIMIT_S = 3600.0
 
 
 def command(start: str, **words: str) -> list[str]:
-    """The arguments of the page's command that begins like this, with these words in place of the page's."""
+    """The arguments of the page's command that begins like this, with these words in place of the
+    page's.
+    """
     (line,) = re.findall(rf"^\w+\$ +({re.escape(start)}.*)$", PAGE.read_text(), re.MULTILINE)
     return [words.get(word, word) for word in shlex.split(line, comments=True)[1:]]
 
@@ -70,16 +75,23 @@ def shuffled(folder: Path) -> list[Path]:
 
 
 def stock(photos: Path, work: Path, per_product: int | None) -> int:
-    """Put the images and the list of classes into the home folders, and return the number of classes."""
+    """Put the images and the list of classes into the home folders, and return the number of
+    classes.
+    """
     products = sorted(path.name for path in (photos / "train").iterdir())
     for place, product in enumerate(products):
         sellers = [shop for number, shop in enumerate(SHOPS) if number != place % len(SHOPS)]
-        for image, shop in zip(sorted((photos / "train" / product).glob("*.jpg"))[:per_product], itertools.cycle(sellers)):
+        for image, shop in zip(
+            sorted((photos / "train" / product).glob("*.jpg"))[:per_product],
+            itertools.cycle(sellers),
+        ):
             (work / shop / "photos" / product).mkdir(parents=True, exist_ok=True)
             shutil.copy(image, work / shop / "photos" / product)
+
     (work / "edge/samples").mkdir(parents=True)
     for image in shuffled(photos / "val")[:NUM_SAMPLES]:
         shutil.copy(image, work / "edge/samples")
+
     (work / "edge/classes.txt").write_text("\n".join(products))
     return len(products)
 
@@ -112,7 +124,7 @@ class Traffic(NamedTuple):
 
 
 class Till(threading.Thread):
-    """Sends a shop's requests with curl, until `stop`.  `query` is appended to the address."""
+    """Sends a shop's requests with curl, until `stop`. `query` is appended to the address."""
 
     def __init__(self, network: Network, shop: str, images: Sequence[Path], query: str) -> None:
         super().__init__()
@@ -125,8 +137,18 @@ class Till(threading.Thread):
     def ask(self, image: Path) -> Asked:
         *options, address = command("curl", **{"@photo.jpg": f"@{image}"})
         began_s = time.monotonic()
-        done = subprocess.run(self._on_host("curl", "-sS", *options, address + self._query), capture_output=True, text=True, check=False)
-        return Asked(began_s, time.monotonic(), image, {"error": done.stderr} if done.returncode else json.loads(done.stdout))
+        done = subprocess.run(
+            self._on_host("curl", "-sS", *options, address + self._query),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        return Asked(
+            began_s,
+            time.monotonic(),
+            image,
+            {"error": done.stderr} if done.returncode else json.loads(done.stdout),
+        )
 
     def is_open(self) -> bool:
         return self.ask(self._images[0]).is_answered
@@ -135,10 +157,15 @@ class Till(threading.Thread):
         return [self.ask(image) for image in self._images[:NUM_JUDGED]]
 
     def traffic(self) -> Traffic:
-        (link,) = json.loads(subprocess.check_output(self._on_host("ip", "-json", "-stats", "link", "show", "far")))
-        header_bytes = 52 + (14 if link["link_type"] == "ether" else 0)  # IP, TCP with time stamps, and Ethernet
+        (link,) = json.loads(
+            subprocess.check_output(self._on_host("ip", "-json", "-stats", "link", "show", "far"))
+        )
+        # IP, TCP with time stamps, and Ethernet.
+        header_bytes = 52 + (14 if link["link_type"] == "ether" else 0)
         sent = link["stats64"]["tx"]
-        offloaded = sum(one.response["parameters"]["uplink_bytes"] for one in self.asked if one.is_answered)
+        offloaded = sum(
+            one.response["parameters"]["uplink_bytes"] for one in self.asked if one.is_answered
+        )
         return Traffic(time.monotonic(), sent["bytes"] - header_bytes * sent["packets"], offloaded)
 
     def run(self) -> None:
@@ -177,12 +204,19 @@ def open_shops(hosts: Hosts, stack: ExitStack) -> dict[str, subprocess.Popen[byt
     stack.callback(kill, init)
     tokens_of(init)
     token = succeed(hosts, "edge", command("drlctl token new")).split()[2]
-    return {shop: hosts.start(host, *command("drlctl join TOKEN", TOKEN=token, NAME=shop), home=shop) for shop, host in SHOPS.items()}
+    return {
+        shop: hosts.start(host, *command("drlctl join TOKEN", TOKEN=token, NAME=shop), home=shop)
+        for shop, host in SHOPS.items()
+    }
 
 
-def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till], fit_options: Sequence[str]) -> Seen:
+def story(
+    hosts: Hosts, stack: ExitStack, tills: dict[str, Till], fit_options: Sequence[str]
+) -> Seen:
     def wait_for(what: str, pattern: str) -> None:
-        until(what, lambda: fit.poll() is not None or re.search(pattern, hosts.log("edge")), LIMIT_S)
+        until(
+            what, lambda: fit.poll() is not None or re.search(pattern, hosts.log("edge")), LIMIT_S
+        )
         if fit.returncode:
             sys.exit(f"drlctl fit has failed:\n{hosts.log('edge')[-2000:]}")
 
@@ -212,7 +246,12 @@ def story(hosts: Hosts, stack: ExitStack, tills: dict[str, Till], fit_options: S
     print("".join(f"  | {line}\n" for line in fit.communicate()[0].decode().splitlines()))
     for till in tills.values():
         till.stop()
-    during = [one for shop, till in tills.items() for one in till.asked if shop != KILLED or one.ended_s < killed_s or one.began_s > back_s]
+    during = [
+        one
+        for shop, till in tills.items()
+        for one in till.asked
+        if shop != KILLED or one.ended_s < killed_s or one.began_s > back_s
+    ]
     return Seen(before, during, [one for till in tills.values() for one in till.judge()], traffic)
 
 
@@ -223,47 +262,84 @@ def about_requests(seen: Seen) -> dict[str, bool]:
     places = Counter(one.response["parameters"]["computed_on"] for one in asked if one.is_answered)
     took_s = sorted(one.ended_s - one.began_s for one in seen.during)
     print(f"computed on: {dict(places)}; failures: {dict(failures.most_common(5))}")
-    print(f"during job and release, curl took {took_s[len(took_s) // 2]:.2f} s in the median, and at most {took_s[-1]:.2f} s")
-    print(f"{sum(one > 2.0 for one in took_s)} of these {len(took_s)} requests took more than the default deadline of 2 s")
+    print(
+        f"during job and release, curl took {took_s[len(took_s) // 2]:.2f} s in the median, and at"
+        f" most {took_s[-1]:.2f} s"
+    )
+    print(
+        f"{sum(one > 2.0 for one in took_s)} of these {len(took_s)} requests took more than the"
+        " default deadline of 2 s"
+    )
     old, new = (sum(one.is_right for one in ones) / len(ones) for ones in (seen.before, seen.after))
     return {
-        f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} images": new > old,
-        f"no request to a running shop has failed: {failures.total()} of {len(asked)}": not failures,
+        f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} images": new
+        > old,
+        (
+            f"no request to a running shop has failed: {failures.total()} of {len(asked)}"
+        ): not failures,
     }
 
 
 def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
-    """The same.  Heartbeats and reports are taken to go on during the job as after it."""
+    """The same. Heartbeats and reports are taken to go on during the job as after it."""
     (file,) = work.glob("edge/runs/*/rounds.jsonl")
     clients = [json.loads(line)["record"]["clients"] for line in file.read_text().splitlines()]
     missed = sum(KILLED not in names for names in clients)
-    statements = {f"{KILLED} has missed {missed} of {len(clients)} rounds, and has taken part again": missed > 0 and KILLED in clients[-1]}
+    statements = {
+        f"{KILLED} has missed {missed} of {len(clients)} rounds, and has taken part again": missed
+        > 0
+        and KILLED in clients[-1]
+    }
     for shop in SHOPS:
         start, end, later = (counts[shop] for counts in seen.traffic)
-        job, rest = (Traffic._make(map(operator.sub, second, first)) for first, second in ((start, end), (end, later)))
+        job, rest = (
+            Traffic._make(map(operator.sub, second, first))
+            for first, second in ((start, end), (end, later))
+        )
         updates = 4 * (NUM_FEATURES + 1) * num_classes * sum(shop in names for names in clients)
         reports = (rest.sent_bytes - rest.request_bytes) * job.at_s / rest.at_s
         unexplained = job.sent_bytes - updates - job.request_bytes - reports
         own = sum(path.stat().st_size for path in work.glob(f"{shop}/photos/*/*"))
         print(
-            f"{shop} has sent {job.sent_bytes / 1e6:.2f} MB in {job.at_s:.0f} s: updates {updates / 1e6:.2f},"
-            f" requests {job.request_bytes / 1e6:.2f}, heartbeats and reports {reports / 1e6:.2f}"
+            f"{shop} has sent {job.sent_bytes / 1e6:.2f} MB in {job.at_s:.0f} s: updates"
+            f" {updates / 1e6:.2f}, requests {job.request_bytes / 1e6:.2f}, heartbeats and reports"
+            f" {reports / 1e6:.2f}"
         )
-        statement = f"little of {shop}'s traffic is unexplained: {unexplained / 1e6:.2f} MB, and its images have {own / 1e6:.2f} MB"
+        statement = (
+            f"little of {shop}'s traffic is unexplained: {unexplained / 1e6:.2f} MB, and its images"
+            f" have {own / 1e6:.2f} MB"
+        )
         statements[statement] = unexplained < UNEXPLAINED_SHARE * own
+
     holders = holders_of_images(work)
-    statements[f"only their shop has files with training images: {holders}"] = holders == {shop: {shop} for shop in SHOPS}
+    statements[f"only their shop has files with training images: {holders}"] = holders == {
+        shop: {shop} for shop in SHOPS
+    }
     return statements
 
 
 def holders_of_images(work: Path) -> dict[str, set[str]]:
-    """Shop -> the home folders with a file that contains 32 bytes from the second half of one of its images."""
+    """Shop -> the home folders with a file that contains 32 bytes from the second half of one of
+    its images.
+    """
     owners = {}
     for shop in SHOPS:
         for data in map(Path.read_bytes, work.glob(f"{shop}/photos/*/*")):
             owners[re.findall(rb"[^\n\0]{32}", data[len(data) // 2 :])[0]] = shop
-    search = ["grep", "--recursive", "--only-matching", "--null", "--text", "--fixed-strings", "--file", "-"]
-    found = subprocess.check_output(search, input=b"\n".join(owners), cwd=work, env={**os.environ, "LC_ALL": "C"})
+
+    search = [
+        "grep",
+        "--recursive",
+        "--only-matching",
+        "--null",
+        "--text",
+        "--fixed-strings",
+        "--file",
+        "-",
+    ]
+    found = subprocess.check_output(
+        search, input=b"\n".join(owners), cwd=work, env={**os.environ, "LC_ALL": "C"}
+    )
     holders: dict[str, set[str]] = {shop: set() for shop in SHOPS}
     for line in found.split(b"\n")[:-1]:
         file, _, piece = line.partition(b"\0")
@@ -272,15 +348,33 @@ def holders_of_images(work: Path) -> dict[str, set[str]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("photos", type=Path)
-    parser.add_argument("--per-product", type=int, help="train on at most so many images of each product")
-    parser.add_argument("--deadline-s", type=float, help="of the requests, for a busy host [default: the device's, 2 s]")
-    parser.add_argument("--no-canary", action="store_true", help="release without the canary, which takes seven minutes")
+    parser.add_argument(
+        "--per-product", type=int, help="train on at most so many images of each product"
+    )
+    parser.add_argument(
+        "--deadline-s",
+        type=float,
+        help="of the requests, for a busy host [default: the device's, 2 s]",
+    )
+    parser.add_argument(
+        "--no-canary",
+        action="store_true",
+        help="release without the canary, which takes seven minutes",
+    )
     given = parser.parse_args()
-    if "DRLCTL_IS_DEVICE" not in os.environ:  # the namespaces do not reach the hub, so they use this host's cache of it
-        snapshot_download(command("drlctl models add")[2].removeprefix("hf://"), allow_patterns=["*.json", "*.safetensors"])
+
+    # The namespaces do not reach the hub, so they use this host's cache of it.
+    if "DRLCTL_IS_DEVICE" not in os.environ:
+        snapshot_download(
+            command("drlctl models add")[2].removeprefix("hf://"),
+            allow_patterns=["*.json", "*.safetensors"],
+        )
         os.environ["HF_HUB_CACHE"] = constants.HF_HUB_CACHE
+
     become_device()
     work = Path(tempfile.mkdtemp(prefix="drlctl-shops-"))
     print(f"home folders and logs: {work}")
@@ -293,8 +387,12 @@ def main() -> None:
         network.set_link(UPLINK_MBIT)
         for host in list(SHOPS.values())[1:]:
             network.add_device(host, UPLINK_MBIT)
-        tills = {shop: Till(network, shop, images[number :: len(SHOPS)], query) for number, shop in enumerate(SHOPS)}
+        tills = {
+            shop: Till(network, shop, images[number :: len(SHOPS)], query)
+            for number, shop in enumerate(SHOPS)
+        }
         seen = story(Hosts(network, work), stack, tills, ["--no-canary"] if given.no_canary else [])
+
     print(f"the host's load is {os.getloadavg()[2]:.1f} on {os.cpu_count()} cores")
     statements = about_requests(seen) | about_the_job(seen, work, num_classes)
     for statement, is_true in statements.items():

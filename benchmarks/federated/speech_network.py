@@ -8,9 +8,18 @@ class Listener(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         angles = 2 * torch.pi * torch.arange(64)[:, None] * torch.arange(128) / 128
-        self.register_buffer("waves", torch.cat([angles.cos(), angles.sin()])[:, None] * torch.hann_window(128), persistent=False)
-        blocks = [(nn.Conv1d(64, 64, 5, stride, 2), nn.GroupNorm(4, 64), nn.ReLU()) for stride in (1, 2, 2)]
-        self.layers = nn.Sequential(nn.GroupNorm(1, 64), *(layer for block in blocks for layer in block))
+        self.register_buffer(
+            "waves",
+            torch.cat([angles.cos(), angles.sin()])[:, None] * torch.hann_window(128),
+            persistent=False,
+        )
+        blocks = [
+            (nn.Conv1d(64, 64, 5, stride, 2), nn.GroupNorm(4, 64), nn.ReLU())
+            for stride in (1, 2, 2)
+        ]
+        self.layers = nn.Sequential(
+            nn.GroupNorm(1, 64), *(layer for block in blocks for layer in block)
+        )
         self.head = nn.Linear(64, 10)
 
     def forward(self, sound: torch.Tensor) -> torch.Tensor:

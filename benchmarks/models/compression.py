@@ -2,8 +2,8 @@
 
     python -m benchmarks.models.compression DATA OUT
 
-DATA is a directory that `load_dataset` reads, such as Fashion-MNIST's four files, with 28x28 images.  The models are written to OUT.
-This takes about half an hour on one core.
+DATA is a directory that `load_dataset` reads, such as Fashion-MNIST's four files, with 28x28
+images. The models are written to OUT. This takes about half an hour on one core.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import (
+    calibrate_thresholds,
+    compute_normalised_entropy,
+    take_exits,
+)
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
@@ -41,7 +45,9 @@ class Block(nn.Module):
 
     def __init__(self, inside: int, out: int, stride: int) -> None:
         super().__init__()
-        self.first = nn.Sequential(nn.Conv2d(inside, out, 3, stride, 1, bias=False), nn.BatchNorm2d(out), nn.ReLU())
+        self.first = nn.Sequential(
+            nn.Conv2d(inside, out, 3, stride, 1, bias=False), nn.BatchNorm2d(out), nn.ReLU()
+        )
         self.second = nn.Sequential(nn.Conv2d(out, out, 3, 1, 1, bias=False), nn.BatchNorm2d(out))
         project = nn.Sequential(nn.Conv2d(inside, out, 1, stride, bias=False), nn.BatchNorm2d(out))
         self.skip = nn.Identity() if stride == 1 and inside == out else project
@@ -53,14 +59,35 @@ class Block(nn.Module):
 def plain(width: float, num_classes: int) -> nn.Module:
     """A ResNet of three blocks without early exits."""
     channels = [round(CHANNELS * width * factor) for factor in (1, 2, 4)]
-    stem = nn.Sequential(nn.Conv2d(1, channels[0], 5, 2, 2, bias=False), nn.BatchNorm2d(channels[0]), nn.ReLU())
-    blocks = [Block(channels[0], channels[0], 1), Block(channels[0], channels[1], 2), Block(channels[1], channels[2], 2)]
-    return PixelInput(nn.Sequential(stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels[2], num_classes)))
+    stem = nn.Sequential(
+        nn.Conv2d(1, channels[0], 5, 2, 2, bias=False), nn.BatchNorm2d(channels[0]), nn.ReLU()
+    )
+    blocks = [
+        Block(channels[0], channels[0], 1),
+        Block(channels[0], channels[1], 2),
+        Block(channels[1], channels[2], 2),
+    ]
+    return PixelInput(
+        nn.Sequential(
+            stem,
+            *blocks,
+            nn.AdaptiveAvgPool2d(1),
+            nn.Flatten(),
+            nn.Linear(channels[2], num_classes),
+        )
+    )
 
 
 def export(network: nn.Module, example: torch.Tensor) -> StagedGraph:
     """The whole network as one stage, with one output per exit."""
-    program = torch.onnx.export(network.eval(), (example,), dynamo=True, verbose=False, opset_version=18, input_names=["image"])
+    program = torch.onnx.export(
+        network.eval(),
+        (example,),
+        dynamo=True,
+        verbose=False,
+        opset_version=18,
+        input_names=["image"],
+    )
     assert program is not None
     model = program.model_proto
     outputs = [output.name for output in model.graph.output]
@@ -83,18 +110,27 @@ def measure(model: onnx.ModelProto, test: Examples) -> tuple[list[float], float]
 def exit_logits(network: nn.Module, images: np.ndarray) -> np.ndarray:
     """The logits of all exits, float32 [E, N, num_classes], for images uint8 [N, 1, C, H, W]."""
     with torch.inference_mode():
-        parts = [torch.stack(network.eval()(batch)) for batch in torch.split(torch.from_numpy(images[:, 0]), 250)]
+        parts = [
+            torch.stack(network.eval()(batch))
+            for batch in torch.split(torch.from_numpy(images[:, 0]), 250)
+        ]
     return torch.cat(parts, dim=1).numpy()
 
 
-def report_exits(trained: TrainedNetwork, exit_costs: list[float], validation: Examples, test: Examples) -> None:
-    """Calibrate confidence thresholds on the validation split and print accuracy and compute on the test split.
+def report_exits(
+    trained: TrainedNetwork, exit_costs: list[float], validation: Examples, test: Examples
+) -> None:
+    """Calibrate confidence thresholds on the validation split and print accuracy and compute on the
+    test split.
 
     `exit_costs`: share of the full network's FLOPs up to each early exit.
     """
     costs = [*exit_costs, 1.0]
     logits = [exit_logits(trained.network, split.array) for split in (validation, test)]
-    correct = [values.argmax(axis=2) == split.labels for values, split in zip(logits, (validation, test), strict=True)]
+    correct = [
+        values.argmax(axis=2) == split.labels
+        for values, split in zip(logits, (validation, test), strict=True)
+    ]
     entropies = [compute_normalised_entropy(values) for values in logits]
     for loss in MAX_LOSSES:
         thresholds = calibrate_thresholds(entropies[0], correct[0], costs, loss)
@@ -102,16 +138,26 @@ def report_exits(trained: TrainedNetwork, exit_costs: list[float], validation: E
         accuracy = correct[1][taken, np.arange(len(taken))].mean()
         shares = np.bincount(taken, minlength=len(costs)) / len(taken)
         print(
-            f"early exits, accuracy loss <= {loss:.3f} on validation: thresholds {np.round(thresholds, 4).tolist()}, "
-            f"test accuracy {accuracy:.4f}, compute {shares @ costs:.2f}, share of images per exit {np.round(shares, 2).tolist()}",
+            f"early exits, accuracy loss <= {loss:.3f} on validation: thresholds"
+            f" {np.round(thresholds, 4).tolist()}, test accuracy {accuracy:.4f}, compute"
+            f" {shares @ costs:.2f}, share of images per exit {np.round(shares, 2).tolist()}",
             flush=True,
         )
 
 
-def report_form(name: str, network: nn.Module, trained: TrainedNetwork, test: Examples, out: Path) -> dict[str, list[float]]:
-    """Export and measure all variants of one network.  Returns variant -> test accuracy of each exit."""
+def report_form(
+    name: str, network: nn.Module, trained: TrainedNetwork, test: Examples, out: Path
+) -> dict[str, list[float]]:
+    """Export and measure all variants of one network.
+
+    Returns variant -> test accuracy of each exit.
+    """
     graph = export(network, trained.example)
-    print(f"{name}: {count_parameters(network)} parameters, {count_flops(network, trained.example)} FLOPs", flush=True)
+    print(
+        f"{name}: {count_parameters(network)} parameters, {count_flops(network, trained.example)}"
+        " FLOPs",
+        flush=True,
+    )
     found = {}
     for variant, make in VARIANTS.items():
         model = make(graph, take_calibration_inputs(trained.train)).model
@@ -119,7 +165,11 @@ def report_form(name: str, network: nn.Module, trained: TrainedNetwork, test: Ex
         path = out / f"{name}-{variant}.onnx"
         onnx.save(model, path)
         exits = " ".join(f"{accuracy:.4f}" for accuracy in found[variant])
-        print(f"  {variant:5} test accuracy {exits}   {path.stat().st_size} bytes   {seconds * 1e6:.0f} us", flush=True)
+        print(
+            f"  {variant:5} test accuracy {exits}   {path.stat().st_size} bytes"
+            f"   {seconds * 1e6:.0f} us",
+            flush=True,
+        )
     return found
 
 
@@ -132,13 +182,16 @@ def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
 
     def factory(width: float) -> nn.Module:
         network = add_exits(plain(width, len(dataset.classes)), example, 2)
-        return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch declares no such overload
+        # torch declares no such overload.
+        return network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
 
     with use_seed(FIT.seed):
         network = factory(1.0)
     traced, run = _trace(plain(1.0, len(dataset.classes)), example)
     exit_costs = [place.compute_fraction for place in _list_places(traced.graph, run)[-2:]]
-    trained = TrainedNetwork(network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS)
+    trained = TrainedNetwork(
+        network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS
+    )
     started_at_s = time.perf_counter()
     with use_seed(FIT.seed):
         train_network(network, train, FIT, exit_weights=EXIT_WEIGHTS)
@@ -152,7 +205,9 @@ def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("data")
     parser.add_argument("out", type=Path)
     given = parser.parse_args()

@@ -1,12 +1,15 @@
-"""Real models, added with a poor sample and asked about other inputs: is every prediction that of the untouched model?
+"""Real models, added with a poor sample and asked about other inputs: is every prediction that of
+the untouched model?
 
     pip install -e '.[timm]' 'tritonclient[http]' opencv-python-headless
     pip install --no-deps nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.models.exactness WORK INPUTS [NAME ...]
 
-A joined device answers over HTTP under the default policy, first calmly and then under overload.  A second site may degrade,
-but its requests demand exact responses.  The exit code is 1 after a difference, a lossy choice, an error, or a load without a prediction.
-WORK keeps the logs and the added models; delete WORK/NAME to add one again.  docs/reference/networks.md describes the folder INPUTS.
+A joined device answers over HTTP under the default policy, first calmly and then under overload. A
+second site may degrade, but its requests demand exact responses. The exit code is 1 after a
+difference, a lossy choice, an error, or a load without a prediction. WORK keeps the logs and the
+added models; delete WORK/NAME to add one again. docs/reference/networks.md describes the folder
+INPUTS.
 """
 
 from __future__ import annotations
@@ -45,9 +48,12 @@ from drlctl.operate.local_site import find_free_port
 
 SETTINGS = {"default": "", "degrade": "--degrade"}
 TOLERANCE = 1e-3
-"""A value may differ by this share of 1 + its own magnitude.  So scores count beside coordinates in the same tensor."""
+"""A value may differ by this share of 1 + its own magnitude.
+
+So scores count beside coordinates in the same tensor.
+"""
 LARGE_SIDE = 2400
-"""Shorter side of the large JPEG file, in pixels.  A decoder could read it at a quarter of that."""
+"""Shorter side of the large JPEG file, in pixels. A decoder could read it at a quarter of that."""
 NUM_AT_ONCE = 24
 """Requests of the overload."""
 PATIENCE_S = 180.0
@@ -86,7 +92,8 @@ TRIALS = {
     "PP-OCRv4-det": Trial(partial(untouched.read_for_paddle, height=320), "frames", 8),
     "PP-OCRv4-rec": Trial(partial(untouched.read_for_paddle, height=48), "copies", 8),
     "Silero-VAD": Trial(untouched.read_for_silero, "silences", 800),
-    "wav2vec2": Trial(untouched.read_sound, "silences", 4, takes_files=True, tolerance=0.01),  # rounding to float32 alone causes 0.0014
+    # Rounding to float32 alone causes 0.0014.
+    "wav2vec2": Trial(untouched.read_sound, "silences", 4, takes_files=True, tolerance=0.01),
     "DistilBERT": Trial(untouched.read_text, "copies", 8),
     "MiniLM": Trial(untouched.read_text, "copies", 800),
     "Magika": Trial(untouched.read_for_magika, "copies", 800),
@@ -125,8 +132,11 @@ def write_sample(model: Model, inputs: Path, folder: Path) -> Path:
         elif trial.sample == "copies":
             shutil.copy(first, sample / f"{index}{first.suffix}")
         else:
-            hiss = np.random.default_rng(index).integers(-2, 3, untouched.SAMPLING_RATE_HZ, np.int16)
+            hiss = np.random.default_rng(index).integers(
+                -2, 3, untouched.SAMPLING_RATE_HZ, np.int16
+            )
             wavfile.write(sample / f"{index}.wav", untouched.SAMPLING_RATE_HZ, hiss)
+
     if trial.takes_files:
         return sample
     requests = [trial.read(model.find_target(), file) for file in sorted(sample.iterdir())]
@@ -135,7 +145,10 @@ def write_sample(model: Model, inputs: Path, folder: Path) -> Path:
 
 
 def add_model(model: Model, inputs: Path, folder: Path) -> list[int]:
-    """Add the model with its default variants, unless that is done.  Returns the number of stages of each exit."""
+    """Add the model with its default variants, unless that is done.
+
+    Returns the number of stages of each exit.
+    """
     added = folder / "added.json"
     if not added.exists():
         shutil.rmtree(folder, ignore_errors=True)
@@ -143,14 +156,28 @@ def add_model(model: Model, inputs: Path, folder: Path) -> list[int]:
         (folder / "classes.txt").write_text(model.classes)
         sample = write_sample(model, inputs, folder)
         options = f"{model.options} {TRIALS[model.name].options}".split()
-        command = [*DRLCTL, "models", "add", model.find_target(), "--name", model.name, "--unlabelled", str(sample), "--json", *options]
+        command = [
+            *DRLCTL,
+            "models",
+            "add",
+            model.find_target(),
+            "--name",
+            model.name,
+            "--unlabelled",
+            str(sample),
+            "--json",
+            *options,
+        ]
         with (folder / "add.log").open("w") as log:
             added.write_bytes(subprocess.check_output(command, cwd=folder, stderr=log))
     return json.loads(added.read_text())["exit_ends"]
 
 
 def make_questions(model: Model, inputs: Path, folder: Path, num_inputs: int) -> list[Question]:
-    """Inputs that the sample does not have, as tensors and as files.  Images get a further one, a large JPEG file."""
+    """Inputs that the sample does not have, as tensors and as files.
+
+    Images get a further one, a large JPEG file.
+    """
     trial = TRIALS[model.name]
     target = model.find_target()
     network = untouched.load_network(target)
@@ -158,15 +185,20 @@ def make_questions(model: Model, inputs: Path, folder: Path, num_inputs: int) ->
     if trial.takes_files and trial.sample == "frames":
         image = Image.open(files[0]).convert("RGB")
         scale = LARGE_SIDE / min(image.size)
-        image.resize((round(image.width * scale), round(image.height * scale))).save(folder / "large.jpg", quality=90)
+        image.resize((round(image.width * scale), round(image.height * scale))).save(
+            folder / "large.jpg", quality=90
+        )
         files.insert(0, folder / "large.jpg")
+
     questions = []
     for file in files:
         tensors = trial.read(target, file)
         expected = network(tensors)
         questions.append(Question(f"tensors of {file.name}", tensors, expected))
         if trial.takes_files:
-            questions.append(Question(file.name, {"file": np.array([file.read_bytes()], object)}, expected))
+            questions.append(
+                Question(file.name, {"file": np.array([file.read_bytes()], object)}, expected)
+            )
     return questions
 
 
@@ -184,54 +216,95 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
 
 @contextmanager
 def start_site(name: str, setting: str, folder: Path) -> Iterator[str]:
-    """Start a new site with an edge and a joined device.  Yields the device's URL for requests to the model."""
+    """Start a new site with an edge and a joined device.
+
+    Yields the device's URL for requests to the model.
+    """
     controller, page, edge, device, http = (f"127.0.0.1:{find_free_port()}" for _ in range(5))
     with ExitStack() as stack:
         home = stack.enter_context(tempfile.TemporaryDirectory())
-        environment = os.environ | {f"DRLCTL_{part}": f"{home}/{part}" for part in ("SITE", "MACHINE", "RUNTIME", "KEYS")}
+        environment = os.environ | {
+            f"DRLCTL_{part}": f"{home}/{part}" for part in ("SITE", "MACHINE", "RUNTIME", "KEYS")
+        }
 
         def start(command: str, ready: str) -> str:
             log = folder / f"{command.partition(' ')[0]}-{setting}.log"
             with log.open("w") as output:
                 process = stack.enter_context(
-                    subprocess.Popen([*DRLCTL, *command.split()], stdout=output, stderr=output, env=environment, cwd=home)
+                    subprocess.Popen(
+                        [*DRLCTL, *command.split()],
+                        stdout=output,
+                        stderr=output,
+                        env=environment,
+                        cwd=home,
+                    )
                 )
+
             stack.callback(process.terminate)
-            wait_for(lambda: ready in log.read_text() or process.poll() is not None, f"{ready!r} in {log}")
+            wait_for(
+                lambda: ready in log.read_text() or process.poll() is not None,
+                f"{ready!r} in {log}",
+            )
             if process.poll() is not None:
                 raise ChildProcessError(log.read_text())
             return log.read_text()
 
         printed = start(
-            f"init {name} --listen tcp://{controller} --http {page} --node-listen tcp://{edge} {SETTINGS[setting]}", "drlctl status"
+            f"init {name} --listen tcp://{controller} --http {page} --node-listen tcp://{edge}"
+            f" {SETTINGS[setting]}",
+            "drlctl status",
         )
         token = next(word for word in printed.split() if word.startswith("device."))
-        start(f"join {token} --name asked --folder device --listen tcp://{device} --http {http}", '"ready"')
-        yield f"http://{http}/v2/models/{name}/infer" + ("?exact=true" if setting == "degrade" else "")
+        start(
+            f"join {token} --name asked --folder device --listen tcp://{device} --http {http}",
+            '"ready"',
+        )
+        yield f"http://{http}/v2/models/{name}/infer" + (
+            "?exact=true" if setting == "degrade" else ""
+        )
 
 
-def ask(url: str, question: Question, deadline_s: float = PATIENCE_S, **options: str) -> Reply | None:
-    """Send a request as Triton's client does.  None if the device refuses it.  Raises ConnectionError for other errors."""
+def ask(
+    url: str, question: Question, deadline_s: float = PATIENCE_S, **options: str
+) -> Reply | None:
+    """Send a request as Triton's client does.
+
+    None if the device refuses it. Raises ConnectionError for other errors.
+    """
     inputs = [
         InferInput(name, values.shape, np_to_triton_dtype(values.dtype)).set_data_from_numpy(values)
         for name, values in question.inputs.items()
     ]
-    body, json_bytes = InferenceServerClient.generate_request_body(inputs, parameters={"deadline_s": deadline_s, **options})
+    body, json_bytes = InferenceServerClient.generate_request_body(
+        inputs, parameters={"deadline_s": deadline_s, **options}
+    )
     header = "Inference-Header-Content-Length"
     try:
-        with urlopen(Request(url, body, {header: str(json_bytes)}), timeout=deadline_s + PATIENCE_S) as response:
-            result = InferenceServerClient.parse_response_body(response.read(), header_length=int(response.headers[header]))
+        with urlopen(
+            Request(url, body, {header: str(json_bytes)}), timeout=deadline_s + PATIENCE_S
+        ) as response:
+            result = InferenceServerClient.parse_response_body(
+                response.read(), header_length=int(response.headers[header])
+            )
     except HTTPError as error:
         if error.code in REFUSALS:
             return None
-        raise ConnectionError(f"status {error.code} for {question.name}: {error.read().decode()}") from error
+        raise ConnectionError(
+            f"status {error.code} for {question.name}: {error.read().decode()}"
+        ) from error
+
     prediction = result.get_response()
     outputs = {output["name"]: result.as_numpy(output["name"]) for output in prediction["outputs"]}
-    return Reply(question.name, measure_difference(outputs, question.expected), prediction["parameters"])
+    return Reply(
+        question.name, measure_difference(outputs, question.expected), prediction["parameters"]
+    )
 
 
 def ask_edge(url: str, question: Question, exit_ends: list[int]) -> Reply:
-    """Wait until the edge answers a request that names it.  So it is also compared if the policy has no use for it."""
+    """Wait until the edge answers a request that names it.
+
+    So it is also compared if the policy has no use for it.
+    """
     replies = []
 
     def is_answered() -> bool:
@@ -245,7 +318,10 @@ def ask_edge(url: str, question: Question, exit_ends: list[int]) -> Reply:
 
 
 def overload(url: str, questions: list[Question], latency_s: float) -> list[Reply | None]:
-    """Send many requests at once.  A third has deadlines from hopeless to easy, which tempt the policy to save time."""
+    """Send many requests at once.
+
+    A third has deadlines from hopeless to easy, which tempt the policy to save time.
+    """
     deadlines_s = np.full(NUM_AT_ONCE, PATIENCE_S)
     deadlines_s[::3] = latency_s * np.geomspace(2, 2 * NUM_AT_ONCE, NUM_AT_ONCE // 3)
     with ThreadPoolExecutor(NUM_AT_ONCE) as pool:
@@ -257,7 +333,10 @@ def overload(url: str, questions: list[Question], latency_s: float) -> list[Repl
 
 
 def measure_difference(outputs: Tensors, expected: Tensors) -> float:
-    """The largest difference of any value, as a share of 1 + its magnitude.  Infinite for NaN, a missing output or another shape."""
+    """The largest difference of any value, as a share of 1 + its magnitude.
+
+    Infinite for NaN, a missing output or another shape.
+    """
     if len(outputs) == len(expected) == 1:  # the only output of a PyTorch module has no name
         outputs = dict(zip(expected, outputs.values(), strict=True))
     largest = 0.0
@@ -270,7 +349,9 @@ def measure_difference(outputs: Tensors, expected: Tensors) -> float:
 
 
 def find_lossy_choices(how: dict[str, Any], last_exit: int) -> set[str]:
-    """The variant, exit, codec or reuse in the `parameters` of a prediction, if it may change the prediction."""
+    """The variant, exit, codec or reuse in the `parameters` of a prediction, if it may change the
+    prediction.
+    """
     choices = {how["reused"]}
     if how["decision"]:
         variant, exit_taken, _cuts, *codec = how["decision"].split()
@@ -282,17 +363,24 @@ def format_counts(counts: Counter[str]) -> str:
     return ", ".join(f"{name} {count}" for name, count in sorted(counts.items())) or "none"
 
 
-def check_site(name: str, setting: str, questions: list[Question], exit_ends: list[int], folder: Path) -> bool:
+def check_site(
+    name: str, setting: str, questions: list[Question], exit_ends: list[int], folder: Path
+) -> bool:
     """Print a row of the table, and return whether it passes."""
     with start_site(name, setting, folder) as url:
         named = ask_edge(url, questions[-1], exit_ends)
         calm = [reply for question in questions if (reply := ask(url, question))]
         latency_s = statistics.median(reply.how["latency_s"] for reply in [named, *calm])
         busy = [reply for reply in overload(url, questions, latency_s) if reply]
+
     replies = [named, *calm, *busy]
-    (folder / f"replies-{setting}.jsonl").write_text("".join(f"{json.dumps(reply._asdict())}\n" for reply in replies))
+    (folder / f"replies-{setting}.jsonl").write_text(
+        "".join(f"{json.dumps(reply._asdict())}\n" for reply in replies)
+    )
     num_equal = sum(reply.difference <= TRIALS[name].tolerance for reply in replies)
-    lossy = Counter(choice for reply in replies for choice in find_lossy_choices(reply.how, len(exit_ends) - 1))
+    lossy = Counter(
+        choice for reply in replies for choice in find_lossy_choices(reply.how, len(exit_ends) - 1)
+    )
     cells = (
         name,
         f"{TRIALS[name].num_examples} {TRIALS[name].sample}",
@@ -309,18 +397,34 @@ def check_site(name: str, setting: str, questions: list[Question], exit_ends: li
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     models = {model.name: model for model in MODELS}
     parser.add_argument("work", type=Path)
     parser.add_argument("inputs", type=Path)
-    parser.add_argument("names", nargs="*", default=list(models), help=f"all by default: {', '.join(models)}")
-    parser.add_argument("--settings", nargs="+", choices=SETTINGS, default=list(SETTINGS), help="the sites to start; both by default")
-    parser.add_argument("--num-inputs", type=int, default=4, help="inputs to ask each model about; 4 by default")
+    parser.add_argument(
+        "names", nargs="*", default=list(models), help=f"all by default: {', '.join(models)}"
+    )
+    parser.add_argument(
+        "--settings",
+        nargs="+",
+        choices=SETTINGS,
+        default=list(SETTINGS),
+        help="the sites to start; both by default",
+    )
+    parser.add_argument(
+        "--num-inputs", type=int, default=4, help="inputs to ask each model about; 4 by default"
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.names) - set(models):
         parser.error(f"expected some of {', '.join(models)}; got {', '.join(unknown)}")
+
     sys.path.append(str(arguments.inputs / "ultraface"))
-    print("| model | sample | allowed | ok | equal | largest difference | the policy's places | refused | lossy choices |")
+    print(
+        "| model | sample | allowed | ok | equal | largest difference | the policy's places |"
+        " refused | lossy choices |"
+    )
     print("|---" * 9 + "|", flush=True)
     failed = []
     for name in arguments.names:
@@ -329,11 +433,17 @@ def main() -> None:
         try:
             exit_ends = add_model(models[name], arguments.inputs, folder)
             questions = make_questions(models[name], arguments.inputs, folder, arguments.num_inputs)
-            verdicts = {setting: check_site(name, setting, questions, exit_ends, folder) for setting in arguments.settings}
-            failed += [f"{name} ({setting})" for setting, has_passed in verdicts.items() if not has_passed]
+            verdicts = {
+                setting: check_site(name, setting, questions, exit_ends, folder)
+                for setting in arguments.settings
+            }
+            failed += [
+                f"{name} ({setting})" for setting, has_passed in verdicts.items() if not has_passed
+            ]
         except (OSError, subprocess.CalledProcessError):
             traceback.print_exc()
             failed.append(f"{name} (error)")
+
     if failed:
         sys.exit(f"failed: {', '.join(failed)}; the logs and replies are in {arguments.work}")
 

@@ -1,11 +1,13 @@
-"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's predictions.
+"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished
+network's predictions.
 
     python -m benchmarks.models.exits WEIGHTS IMAGES
 
-It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does.  WEIGHTS are those of timm/efficientnet_lite0.ra_in1k.
-IMAGES has a folder for each class.  The thresholds come from the validation images, and all figures from the test images.
-Both kinds get entropy thresholds here, so that they can be compared. On a site, fitted exits answer in cascades.
-With the 81 classes of the Grocery Store data set, it takes about 25 minutes.
+It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does. WEIGHTS are those
+of timm/efficientnet_lite0.ra_in1k. IMAGES has a folder for each class. The thresholds come from the
+validation images, and all figures from the test images. Both kinds get entropy thresholds here, so
+that they can be compared. On a site, fitted exits answer in cascades. With the 81 classes of the
+Grocery Store data set, it takes about 25 minutes.
 """
 
 from __future__ import annotations
@@ -34,23 +36,55 @@ def describe(folder: Path) -> str:
     results = load_exit_results(folder, "test", "fp32")
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     places = costs_s / costs_s[-1]
-    exits = ", ".join(f"{accuracy:.1%} after {place:.0%}" for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True))
-    validation = load_exit_results(folder, "validation", "fp32")  # the build gives thresholds only to trained exits
-    thresholds = calibrate_thresholds(validation.entropies, validation.correct, costs_s.tolist(), MAX_EARLY_EXIT_LOSS)
+    exits = ", ".join(
+        f"{accuracy:.1%} after {place:.0%}"
+        for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True)
+    )
+
+    # The build gives thresholds only to trained exits.
+    validation = load_exit_results(folder, "validation", "fp32")
+    thresholds = calibrate_thresholds(
+        validation.entropies, validation.correct, costs_s.tolist(), MAX_EARLY_EXIT_LOSS
+    )
     taken = take_exits(results.entropies, thresholds)
-    return f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} | {1 - places[taken].mean():.1%}"
+    return (
+        f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} |"
+        f" {1 - places[taken].mean():.1%}"
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("weights")
     parser.add_argument("images")
-    parser.add_argument("--network", default="efficientnet-lite0", help="a name of the zoo, or package.module:factory")
-    parser.add_argument("--epochs", type=int, default=0, help="by default those of `drlctl models build`")
+    parser.add_argument(
+        "--network",
+        default="efficientnet-lite0",
+        help="a name of the zoo, or package.module:factory",
+    )
+    parser.add_argument(
+        "--epochs", type=int, default=0, help="by default those of `drlctl models build`"
+    )
     given = parser.parse_args()
-    options = ModelOptions(name="exits", data=given.images, weights=given.weights, num_exits=2, variants=("fp32",), epochs=given.epochs)
+    options = ModelOptions(
+        name="exits",
+        data=given.images,
+        weights=given.weights,
+        num_exits=2,
+        variants=("fp32",),
+        epochs=given.epochs,
+    )
     spec = make_spec(given.network, options)
-    print("| exits | images | accuracy of each, and its share of the time | accuracy with thresholds | time saved |\n" + "|---" * 5 + "|")
+    print(
+        (
+            "| exits | images | accuracy of each, and its share of the time | accuracy with"
+            " thresholds | time saved |\n"
+        )
+        + "|---" * 5
+        + "|"
+    )
     with tempfile.TemporaryDirectory() as cache:
         # The build fits the exits of a network that it cannot trace.
         with mock.patch.object(trained_network, "add_exits", side_effect=Untraceable):

@@ -1,10 +1,11 @@
-"""Accuracy of the variants of a pretrained network on other classes than its own, by a linear classifier of its logits.
+"""Accuracy of the variants of a pretrained network on other classes than its own, by a linear
+classifier of its logits.
 
     drlctl models add photos:lite0 --weights lite0.pth --unlabelled IMAGES
     python -m benchmarks.models.int8_accuracy lite0 IMAGES
 
-`IMAGES` has the folders `train` and `test` with one folder per class.  The classifier is fitted to fp32 logits of the first, and
-evaluated on logits of every variant of the second.
+`IMAGES` has the folders `train` and `test` with one folder per class. The classifier is fitted to
+fp32 logits of the first, and evaluated on logits of every variant of the second.
 """
 
 from __future__ import annotations
@@ -25,10 +26,16 @@ from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 NUM_IMAGES = 1500
-"""Of each part.  With 97 % equal predictions, the standard error of a difference in accuracy is then below half a point."""
+"""Of each part.
+
+With 97 % equal predictions, the standard error of a difference in accuracy is then below half a
+point.
+"""
 
 
-def run(spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None = None) -> dict[str, float]:
+def run(
+    spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None = None
+) -> dict[str, float]:
     """Variant -> accuracy."""
     engine = Engine(build_spec(spec, cache))
     assert spec.images is not None
@@ -36,7 +43,9 @@ def run(spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None
     frame = Frame(height, width, spec.images)
     images, labels = {}, {}
     for part, listed in list_images(folder)[1].items():
-        chosen = [listed[index] for index in np.random.default_rng(0).permutation(len(listed))[:num]]
+        chosen = [
+            listed[index] for index in np.random.default_rng(0).permutation(len(listed))[:num]
+        ]
         if part in {"train", "test"}:
             images[part] = read_images([file for file, _ in chosen], "RGB", frame)[:, None]
             labels[part] = np.array([label for _, label in chosen])
@@ -44,19 +53,30 @@ def run(spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None
     last = len(engine.manifest.exit_ends) - 1
 
     def logits(variant: str, part: str) -> np.ndarray:
-        return np.concatenate([engine.run(variant, 0, end, last, [image])[0] for image in images[part]])
+        return np.concatenate(
+            [engine.run(variant, 0, end, last, [image])[0] for image in images[part]]
+        )
 
-    classifier = make_pipeline(StandardScaler(), LogisticRegression(C=0.01, max_iter=300)).fit(logits("fp32", "train"), labels["train"])
-    return {name: float(classifier.score(logits(name, "test"), labels["test"])) for name in engine.manifest.variants}
+    classifier = make_pipeline(StandardScaler(), LogisticRegression(C=0.01, max_iter=300)).fit(
+        logits("fp32", "train"), labels["train"]
+    )
+    return {
+        name: float(classifier.score(logits(name, "test"), labels["test"]))
+        for name in engine.manifest.variants
+    }
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("model")
     parser.add_argument("images", type=Path)
     parser.add_argument("--num", type=int, default=NUM_IMAGES, help="images of each part")
     arguments = parser.parse_args()
-    for variant, accuracy in run(find_spec(arguments.model), arguments.images, arguments.num).items():
+    for variant, accuracy in run(
+        find_spec(arguments.model), arguments.images, arguments.num
+    ).items():
         print(f"{variant:8}{accuracy:.1%}")
 
 

@@ -1,13 +1,15 @@
-"""Other makers' libraries on a slow device, with plain ONNX Runtime and after `drlctl.patch_onnxruntime()`.
+"""Other makers' libraries on a slow device, with plain ONNX Runtime and after
+`drlctl.patch_onnxruntime()`.
 
     pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics magika fastembed skl2onnx ddddocr
     python -m benchmarks.models.libraries WORK --voice VOICE.onnx --yolo YOLO.onnx
 
-VOICE is a voice of Piper, and YOLO a pose or segmentation model.  WORK keeps the added models and the logs.
-The application and its device share a quota of one core, which needs root, and the server has another core.  The kernel limits their link
-in both directions.  Plain and patched calls take turns, and their mean times include pre- and postprocessing.  Each row has new
-sessions, whose first call is not timed.  The run fails if any result differs.
-The idle node slows plain calls down a little.  So the speed-up is against `alone`, their CPU time divided by the quota.
+VOICE is a voice of Piper, and YOLO a pose or segmentation model. WORK keeps the added models and
+the logs. The application and its device share a quota of one core, which needs root, and the server
+has another core. The kernel limits their link in both directions. Plain and patched calls take
+turns, and their mean times include pre- and postprocessing. Each row has new sessions, whose first
+call is not timed. The run fails if any result differs. The idle node slows plain calls down a
+little. So the speed-up is against `alone`, their CPU time divided by the quota.
 """
 
 from __future__ import annotations
@@ -49,7 +51,9 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.local_nodes import find_device
 
-TEXT = "The quick brown fox\njumps over the lazy dog,\nwhile five boxing wizards\nwatch from the hill."
+TEXT = (
+    "The quick brown fox\njumps over the lazy dog,\nwhile five boxing wizards\nwatch from the hill."
+)
 LINKS_MBIT = {"LAN": 1000, "slow": 1, "killed": 1000}
 """Situation -> the rate of the link."""
 LEAST_S, LONGEST_S = 3.0, 25.0
@@ -61,7 +65,10 @@ Call = Callable[[], list[Any]]
 
 
 class OneThread(onnxruntime.SessionOptions):  # type: ignore[misc]  # ONNX Runtime has no types
-    """The default on a machine with one core.  Further threads would use up the quota by spinning, and slow the plain calls down."""
+    """The default on a machine with one core.
+
+    Further threads would use up the quota by spinning, and slow the plain calls down.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,27 +95,40 @@ def load_magika() -> Call:
 
 
 def load_text_embedder(folder: Path | None) -> Call:
-    model = import_module("fastembed").TextEmbedding("sentence-transformers/all-MiniLM-L6-v2", specific_model_path=folder)
+    model = import_module("fastembed").TextEmbedding(
+        "sentence-transformers/all-MiniLM-L6-v2", specific_model_path=folder
+    )
     return lambda: list(model.embed(TEXT.splitlines()))
 
 
 def load_image_embedder(folder: Path | None) -> Call:
-    model = import_module("fastembed").ImageEmbedding("Qdrant/resnet50-onnx", specific_model_path=folder)
+    model = import_module("fastembed").ImageEmbedding(
+        "Qdrant/resnet50-onnx", specific_model_path=folder
+    )
     page = Image.open(io.BytesIO(draw_page()))
     return lambda: list(model.embed([page]))
 
 
 @cache
 def train_pipeline() -> bytes:
-    """A text classifier of scikit-learn.  Its graph takes strings, and returns strings and maps."""
+    """A text classifier of scikit-learn. Its graph takes strings, and returns strings and maps."""
     from sklearn.ensemble import RandomForestClassifier
     from sklearn.feature_extraction.text import TfidfVectorizer
     from sklearn.pipeline import make_pipeline
 
-    rows = [(line, topic) for topic in ("assignment", "execmodel", "import") for line in topics[topic].splitlines() if line.isascii()]
-    pipeline = make_pipeline(TfidfVectorizer(), RandomForestClassifier(random_state=0)).fit(*zip(*rows, strict=True))
+    rows = [
+        (line, topic)
+        for topic in ("assignment", "execmodel", "import")
+        for line in topics[topic].splitlines()
+        if line.isascii()
+    ]
+    pipeline = make_pipeline(TfidfVectorizer(), RandomForestClassifier(random_state=0)).fit(
+        *zip(*rows, strict=True)
+    )
     texts = import_module("skl2onnx.common.data_types").StringTensorType([None, 1])
-    model = import_module("skl2onnx").convert_sklearn(pipeline, "topics", [("texts", texts)], options={TfidfVectorizer: {"locale": "C"}})
+    model = import_module("skl2onnx").convert_sklearn(
+        pipeline, "topics", [("texts", texts)], options={TfidfVectorizer: {"locale": "C"}}
+    )
     return bytes(model.SerializeToString())
 
 
@@ -132,7 +152,9 @@ def load_ddddocr() -> Call:
 def load_rapidocr() -> Call:
     page = draw_page()
     engine = import_module("rapidocr_onnxruntime").RapidOCR()
-    return lambda: [part for box, text, score in engine(page)[0] for part in (box, list(text.encode()), score)]
+    return lambda: [
+        part for box, text, score in engine(page)[0] for part in (box, list(text.encode()), score)
+    ]
 
 
 def load_piper(file: Path) -> Call:
@@ -140,7 +162,9 @@ def load_piper(file: Path) -> Call:
     piper = import_module("piper")
     voice = piper.PiperVoice.load(file)
     config = piper.SynthesisConfig(noise_scale=0.0, noise_w_scale=0.0)
-    return lambda: [chunk.audio_float_array for chunk in voice.synthesize(TEXT.replace("\n", " "), config)]
+    return lambda: [
+        chunk.audio_float_array for chunk in voice.synthesize(TEXT.replace("\n", " "), config)
+    ]
 
 
 def load_silero(voice: Path) -> Call:
@@ -180,6 +204,7 @@ def add_models(loaders: dict[str, Callable[[], Call]], work: Path) -> list[Path]
     logging.getLogger("drlctl").addHandler(advice)
     for load in loaders.values():
         load()()
+
     folders = []
     for record in advice.buffer:
         command = shlex.split(record.getMessage().split("`")[1])
@@ -194,13 +219,21 @@ def lay_cable(network: Network) -> None:
     """Bypass the delaying wire between device and modem, which is too slow for a LAN."""
     network.shell("modem", f"ip link add name cable type veth peer name cable netns {os.getpid()}")
     for host, wire, number in (("modem", "near", 2), ("device", "far", 1)):
-        network.shell(host, f"ip address flush dev {wire}; ip address add {network.ip(1, number)}/24 dev cable; ip link set cable up")
+        network.shell(
+            host,
+            f"ip address flush dev {wire}; ip address add {network.ip(1, number)}/24 dev cable; ip"
+            " link set cable up",
+        )
     network.shell("device", f"ip route replace default via {network.ip(1, 2)}")
 
 
 def set_link(network: Network, mbit: float) -> None:
     for interface in ("neck", "cable"):
-        network.shell("modem", f"tc qdisc replace dev {interface} root tbf rate {mbit}mbit burst {max(1600, 200 * mbit)} latency 200ms")
+        network.shell(
+            "modem",
+            f"tc qdisc replace dev {interface} root tbf rate {mbit}mbit burst"
+            f" {max(1600, 200 * mbit)} latency 200ms",
+        )
 
 
 @contextmanager
@@ -231,12 +264,19 @@ def ask_device() -> StatusReport:
 
 def wait_for_speeds() -> None:
     """Wait until the device and the server have measured all models."""
-    while sum(all(map(node.get_slowdown, node.versions.values())) for node in ask_device().telemetry) < 2:
+    while (
+        sum(all(map(node.get_slowdown, node.versions.values())) for node in ask_device().telemetry)
+        < 2
+    ):
         time.sleep(1.0)
 
 
 def count_offloaded() -> int:
-    return sum(kind.num_requests for kind in ask_device().decisions if "edge" in kind.place and kind.status in ANSWERED)
+    return sum(
+        kind.num_requests
+        for kind in ask_device().decisions
+        if "edge" in kind.place and kind.status in ANSWERED
+    )
 
 
 def kill_during_request(site: Site, is_over: threading.Event) -> None:
@@ -250,7 +290,7 @@ def kill_during_request(site: Site, is_over: threading.Event) -> None:
 
 
 def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
-    """The cells of a row.  Raises AssertionError if the results differ."""
+    """The cells of a row. Raises AssertionError if the results differ."""
     times_s: dict[Call, list[float]] = {plain: [], patched: []}
     cpu_s: dict[Call, list[float]] = {plain: [], patched: []}
     difference = 0.0
@@ -265,6 +305,7 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
         for expected, found in zip(*results, strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
             difference = max(difference, np.abs(np.subtract(found, expected)).max())
+
     plain_s, patched_s = (np.mean(own_s[1:]) for own_s in times_s.values())
     alone_s = np.mean(cpu_s[plain][1:]) / share
     times = " | ".join(f"{time_s * 1e3:.1f}" for time_s in (alone_s, plain_s, patched_s))
@@ -272,13 +313,24 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     for name in ("work", "--voice", "--yolo"):
         parser.add_argument(name, type=lambda text: Path(text).absolute())
+
     for name in ("--text-embedder", "--image-embedder"):
-        parser.add_argument(name, type=Path, help="a folder with fastembed's model; by default it downloads one")
+        parser.add_argument(
+            name, type=Path, help="a folder with fastembed's model; by default it downloads one"
+        )
+
     parser.add_argument("--share", type=float, default=0.25, help="the device's share of a core")
-    parser.add_argument("--cgroup", type=Path, default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS, help="parent group")
+    parser.add_argument(
+        "--cgroup",
+        type=Path,
+        default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS,
+        help="parent group",
+    )
     parser.add_argument("--calls", type=int, default=30, help="timed calls in each row")
     parser.add_argument("--situations", nargs="*", choices=LINKS_MBIT, default=list(LINKS_MBIT))
     parser.add_argument("--libraries", nargs="*", help="such as Piper YOLO; by default all")
@@ -287,9 +339,15 @@ def main() -> None:
     machines = args.work / "machines"
     shutil.rmtree(machines, ignore_errors=True)
     machines.mkdir(parents=True)
-    os.environ.update(DRLCTL_MODELS=str(args.work / "models"), DRLCTL_MACHINE=str(machines / "device"), DRLCTL_SITE=str(machines / "none"))
+    os.environ.update(
+        DRLCTL_MODELS=str(args.work / "models"),
+        DRLCTL_MACHINE=str(machines / "device"),
+        DRLCTL_SITE=str(machines / "none"),
+    )
     cores = sorted(os.sched_getaffinity(0))
-    onnxruntime.SessionOptions = onnxruntime.capi._pybind_state.get_default_session_options = OneThread
+    onnxruntime.SessionOptions = onnxruntime.capi._pybind_state.get_default_session_options = (
+        OneThread
+    )
     loaders: dict[str, Callable[[], Call]] = {
         "RapidOCR": load_rapidocr,
         "Piper": partial(load_piper, args.voice),
@@ -305,10 +363,16 @@ def main() -> None:
     for name, file in {"Piper": "voice", "Silero VAD": "voice", "YOLO": "yolo"}.items():
         if name in loaders and not vars(args)[file]:
             parser.error(f"{name} needs --{file}; give it, or choose other --libraries")
-    plain = {(situation, name): partial(call_unpatched, load()) for situation in args.situations for name, load in loaders.items()}
+
+    plain = {
+        (situation, name): partial(call_unpatched, load())
+        for situation in args.situations
+        for name, load in loaders.items()
+    }
     for (_, name), call in plain.items():
         if name == "YOLO":
             call()  # it creates its session at the first call
+
     drlctl.patch_onnxruntime()
     first, *others = add_models(loaders, args.work)
     with ExitStack() as stack:
@@ -319,8 +383,24 @@ def main() -> None:
         publish(site.folder, others, mode="direct")
         move_to(args.cgroup, cores[-1])
         site.start_controller()
-        site.start("device", "device", "join", issue_token(site.folder, "device", 3600.0)[0], "--name", "device")  # fetches the models
-        print("| situation | library | calls | alone ms | plain ms | patched ms | speed-up | difference | offloaded |\n" + "|---" * 9 + "|")
+
+        # Fetches the models.
+        site.start(
+            "device",
+            "device",
+            "join",
+            issue_token(site.folder, "device", 3600.0)[0],
+            "--name",
+            "device",
+        )
+        print(
+            (
+                "| situation | library | calls | alone ms | plain ms | patched ms | speed-up |"
+                " difference | offloaded |\n"
+            )
+            + "|---" * 9
+            + "|"
+        )
         for situation in args.situations:
             site.kill("device")  # so that it knows nothing of the link before
             set_link(network, LINKS_MBIT[situation])

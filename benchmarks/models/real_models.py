@@ -1,9 +1,11 @@
-"""Trained models of other makers on a live device, edge and cloud, compared with each maker's own pipeline.
+"""Trained models of other makers on a live device, edge and cloud, compared with each maker's own
+pipeline.
 
     pip install -e '.[timm]' sentence-transformers ultralytics nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.models.real_models WORK INPUTS [NAME ...]
 
-WORK keeps the added models and the makers' predictions.  docs/reference/networks.md has the result, and describes the folder INPUTS.
+WORK keeps the added models and the makers' predictions. docs/reference/networks.md has the result,
+and describes the folder INPUTS.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ DRLCTL = (sys.executable, "-m", "drlctl")
 NUM_EXAMPLES = 4
 """Inputs that `models add` gets."""
 MIN_OVERLAP = 0.8
-"""Intersection over union from which two boxes are the same.  Some makers round corners to pixels, and some objects have few."""
+"""Intersection over union from which two boxes are the same.
+
+Some makers round corners to pixels, and some objects have few.
+"""
 NUM_TOKENS = 64
 """Length of the texts for a network of PyTorch, whose export has fixed shapes."""
 
@@ -79,13 +84,18 @@ class Model(NamedTuple):
     """The content of classes.txt."""
 
     def find_target(self) -> str:
-        """The name on the hub, or the path of the file.  The package is not imported, so its dependencies may be missing."""
+        """The name on the hub, or the path of the file.
+
+        The package is not imported, so its dependencies may be missing.
+        """
         if self.target.startswith("hf://"):
             return self.target
         package, _, file = self.target.partition("/")
         spec = find_spec(package)
         if spec is None or spec.origin is None:
-            sys.exit(f"{self.name} is a file of the package {package}, which is missing; see --help")
+            sys.exit(
+                f"{self.name} is a file of the package {package}, which is missing; see --help"
+            )
         return str((Path(spec.origin).parent / file).resolve())
 
 
@@ -117,12 +127,20 @@ def timm_classes(name: str) -> Pipeline:
 
 def image_classes(name: str) -> Pipeline:
     run = import_module("transformers").pipeline("image-classification", name)
-    return Pipeline(lambda file: [Found(each["label"], each["score"]) for each in run(str(file), top_k=1)], our_class)
+    return Pipeline(
+        lambda file: [Found(each["label"], each["score"]) for each in run(str(file), top_k=1)],
+        our_class,
+    )
 
 
 def image_objects(name: str) -> Pipeline:
     run = import_module("transformers").pipeline("object-detection", name)
-    return Pipeline(lambda file: [Found(each["label"], each["score"], [*each["box"].values()]) for each in run(str(file))], our_objects)
+    return Pipeline(
+        lambda file: [
+            Found(each["label"], each["score"], [*each["box"].values()]) for each in run(str(file))
+        ],
+        our_objects,
+    )
 
 
 def speech(name: str) -> Pipeline:
@@ -138,7 +156,9 @@ def text_classes(name: str) -> Pipeline:
     run = import_module("transformers").pipeline("text-classification", name)
 
     def tokens(file: Path) -> dict[str, np.ndarray]:
-        made = run.tokenizer(file.read_text(), padding="max_length", max_length=NUM_TOKENS, return_tensors="np")
+        made = run.tokenizer(
+            file.read_text(), padding="max_length", max_length=NUM_TOKENS, return_tensors="np"
+        )
         return {key: made[key] for key in ("input_ids", "attention_mask")}
 
     return Pipeline(
@@ -149,8 +169,13 @@ def text_classes(name: str) -> Pipeline:
 
 
 def embeddings(_path: str) -> Pipeline:
-    """The prediction is the nearest of some topics.  The ONNX file leaves the mean over the tokens to the application."""
-    model = import_module("sentence_transformers").SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2")
+    """The prediction is the nearest of some topics.
+
+    The ONNX file leaves the mean over the tokens to the application.
+    """
+    model = import_module("sentence_transformers").SentenceTransformer(
+        "sentence-transformers/all-MiniLM-L6-v2"
+    )
     topics = ["beauty", "errors", "simplicity", "time", "explanations"]
     directions = model.encode(topics)
 
@@ -177,8 +202,13 @@ def ultraface(path: str) -> Pipeline:
     predictor = package.create_Mb_Tiny_RFB_fd_predictor(network, candidate_size=1500, device="cpu")
 
     def maker(file: Path) -> list[Found]:
-        boxes, _, probabilities = predictor.predict(cv2.cvtColor(cv2.imread(str(file)), cv2.COLOR_BGR2RGB), prob_threshold=0.7)
-        return [Found("face", each, box) for box, each in zip(boxes.tolist(), probabilities.tolist(), strict=True)]
+        boxes, _, probabilities = predictor.predict(
+            cv2.cvtColor(cv2.imread(str(file)), cv2.COLOR_BGR2RGB), prob_threshold=0.7
+        )
+        return [
+            Found("face", each, box)
+            for box, each in zip(boxes.tolist(), probabilities.tolist(), strict=True)
+        ]
 
     return Pipeline(maker, our_objects)
 
@@ -195,7 +225,10 @@ def ultralytics(path: str) -> Pipeline:
 
 def characters(_path: str) -> Pipeline:
     model = import_module("ddddocr").DdddOcr(det=True, show_ad=False)
-    return Pipeline(lambda file: [Found("character", (), box) for box in model.detection(file.read_bytes())], our_objects)
+    return Pipeline(
+        lambda file: [Found("character", (), box) for box in model.detection(file.read_bytes())],
+        our_objects,
+    )
 
 
 def captcha(_path: str) -> Pipeline:
@@ -205,7 +238,9 @@ def captcha(_path: str) -> Pipeline:
 
 def lines(_path: str) -> Pipeline:
     model = import_module("rapidocr_onnxruntime").RapidOCR(rec_batch_num=1)
-    return Pipeline(lambda file: [Found(text, score, [*box[0], *box[2]]) for box, text, score in model(file)[0]])
+    return Pipeline(
+        lambda file: [Found(text, score, [*box[0], *box[2]]) for box, text, score in model(file)[0]]
+    )
 
 
 def voice(_path: str) -> Pipeline:
@@ -214,18 +249,34 @@ def voice(_path: str) -> Pipeline:
 
     def maker(file: Path) -> list[Found]:
         samples = import_module("scipy.io.wavfile").read(file)[1].astype(np.float32) / 2**15
-        return [Found(str(span)) for span in silero.get_speech_timestamps(import_module("torch").from_numpy(samples), model)]
+        return [
+            Found(str(span))
+            for span in silero.get_speech_timestamps(
+                import_module("torch").from_numpy(samples), model
+            )
+        ]
 
     return Pipeline(maker)
 
 
 def file_types(_path: str) -> Pipeline:
     model = import_module("magika").Magika()
-    return Pipeline(lambda file: [Found(result.output.label.value, result.score) for result in model.identify_paths([file])])
+    return Pipeline(
+        lambda file: [
+            Found(result.output.label.value, result.score)
+            for result in model.identify_paths([file])
+        ]
+    )
 
 
-ULTRAFACE = "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128 --boxes ssd --classes classes.txt"
-YOLOX = "--fit pad --padding 114 --interpolation opencv --bgr --scale 1 --mean 0 --std 1 --boxes yolox --classes classes.txt"
+ULTRAFACE = (
+    "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128 --boxes ssd --classes"
+    " classes.txt"
+)
+YOLOX = (
+    "--fit pad --padding 114 --interpolation opencv --bgr --scale 1 --mean 0 --std 1 --boxes yolox"
+    " --classes classes.txt"
+)
 MODELS = (
     Model("ResNet-18", "timm", "hf://timm/resnet18.a1_in1k", timm_classes, "photographs", 100),
     Model("ResNet-50", "Microsoft", "hf://microsoft/resnet-50", image_classes, "photographs", 100),
@@ -252,16 +303,26 @@ MODELS = (
 
 
 @contextmanager
-def intercepted(path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np.ndarray]], Any]) -> Iterator[None]:
-    """Call `handle(inputs, outputs)` after each run of this file in ONNX Runtime.  The caller gets the outputs that it returns."""
+def intercepted(
+    path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np.ndarray]], Any]
+) -> Iterator[None]:
+    """Call `handle(inputs, outputs)` after each run of this file in ONNX Runtime.
+
+    The caller gets the outputs that it returns.
+    """
     original = onnxruntime.InferenceSession.run
 
     def run(session: Any, names: list[str] | None, inputs: dict[str, Any]) -> list[np.ndarray]:
         outputs = original(session, names, inputs)
         if Path(session._model_path).resolve() != Path(path):
             return outputs
+
         names = names or [each.name for each in session.get_outputs()]
-        arrays = {name: np.asarray(value, np.int32 if isinstance(value, list) else None) for name, value in inputs.items()}  # for Magika
+        # For Magika.
+        arrays = {
+            name: np.asarray(value, np.int32 if isinstance(value, list) else None)
+            for name, value in inputs.items()
+        }
         handled = handle(arrays, dict(zip(names, outputs, strict=True)))
         return [handled[name] for name in names]
 
@@ -269,11 +330,19 @@ def intercepted(path: str, handle: Callable[[dict[str, np.ndarray], dict[str, np
         yield
 
 
-def makers_predictions(pipeline: Pipeline, path: str, files: list[Path], folder: Path) -> list[list[Found]]:
-    """The maker's prediction to each file.  They are stored in the folder, with some examples for `models add`."""
+def makers_predictions(
+    pipeline: Pipeline, path: str, files: list[Path], folder: Path
+) -> list[list[Found]]:
+    """The maker's prediction to each file.
+
+    They are stored in the folder, with some examples for `models add`.
+    """
     stored = folder / "answers.json"
     if stored.exists():
-        return [[Found(*fields) for fields in prediction] for prediction in json.loads(stored.read_text())]
+        return [
+            [Found(*fields) for fields in prediction]
+            for prediction in json.loads(stored.read_text())
+        ]
     requests = [pipeline.tensors(file) for file in files] if pipeline.tensors else []
 
     def record(inputs: dict[str, np.ndarray], outputs: dict[str, np.ndarray]) -> Any:
@@ -295,18 +364,27 @@ def makers_predictions(pipeline: Pipeline, path: str, files: list[Path], folder:
 
 
 def examples(requests: list[dict[str, np.ndarray]], number: int = NUM_EXAMPLES) -> dict[str, Any]:
-    """Some requests of the most frequent shapes.  An input without a batch axis is that of the first."""
+    """Some requests of the most frequent shapes.
+
+    An input without a batch axis is that of the first.
+    """
     shapes = [str([value.shape for value in request.values()]) for request in requests]
     frequent = Counter(shapes).most_common(1)[0][0]
-    chosen = [request for request, shape in zip(requests, shapes, strict=True) if shape == frequent][:number]
+    chosen = [
+        request for request, shape in zip(requests, shapes, strict=True) if shape == frequent
+    ][:number]
     return {
-        name: np.concatenate([each[name] for each in chosen]) if first.shape[:1] == (1,) else first for name, first in chosen[0].items()
+        name: np.concatenate([each[name] for each in chosen]) if first.shape[:1] == (1,) else first
+        for name, first in chosen[0].items()
     }
 
 
 @contextmanager
 def running(directory: str, num_stages: int) -> Iterator[Ask]:
-    """Start cloud, edge and device.  Each request has the next pair of cuts; the first ones have every cut once."""
+    """Start cloud, edge and device.
+
+    Each request has the next pair of cuts; the first ones have every cut once.
+    """
     pairs = itertools.combinations_with_replacement(range(num_stages + 1), 2)
     cuts = itertools.cycle(sorted(pairs, key=lambda pair: abs(pair[1] - pair[0] - 1)))
     with ExitStack() as stack:
@@ -315,7 +393,9 @@ def running(directory: str, num_stages: int) -> Iterator[Ask]:
 
         def ask(request: Any) -> Any:
             wanted = next(cuts)
-            prediction = client.infer(request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True)
+            prediction = client.infer(
+                request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True
+            )
             assert prediction.outcome.decision is not None
             assert prediction.outcome.decision.cuts == wanted, prediction.outcome
             return prediction
@@ -341,8 +421,24 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
 
     (folder / "classes.txt").write_text(model.classes)
     data = "examples.npz" if (folder / "examples.npz").exists() else "examples"
-    command = [*DRLCTL, "models", "add", target, "--name", model.name, "--unlabelled", data, "--variants", "fp32", "--json"]
-    added = json.loads(subprocess.run([*command, *model.options.split()], cwd=folder, stdout=subprocess.PIPE, check=True).stdout)
+    command = [
+        *DRLCTL,
+        "models",
+        "add",
+        target,
+        "--name",
+        model.name,
+        "--unlabelled",
+        data,
+        "--variants",
+        "fp32",
+        "--json",
+    ]
+    added = json.loads(
+        subprocess.run(
+            [*command, *model.options.split()], cwd=folder, stdout=subprocess.PIPE, check=True
+        ).stdout
+    )
     num_stages = added["exit_ends"][-1]
     differences: list[float] = []
 
@@ -352,10 +448,17 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
         differences.extend(np.abs(tensors[name] - value).max() for name, value in outputs.items())
         return tensors
 
-    with running(added["directory"], num_stages) as ask, intercepted(target, partial(substitute, ask)):
-        predictions = [pipeline.ours(ask, file) if pipeline.ours else pipeline.maker(file) for file in files]
+    with (
+        running(added["directory"], num_stages) as ask,
+        intercepted(target, partial(substitute, ask)),
+    ):
+        predictions = [
+            pipeline.ours(ask, file) if pipeline.ours else pipeline.maker(file) for file in files
+        ]
 
-    total = sum(max(len(theirs), len(ours)) for theirs, ours in zip(expected, predictions, strict=True))
+    total = sum(
+        max(len(theirs), len(ours)) for theirs, ours in zip(expected, predictions, strict=True)
+    )
     same = 0
     for theirs, ours in zip(expected, predictions, strict=True):
         for one in theirs:
@@ -363,21 +466,35 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
             if index is not None:
                 same += 1
                 other = ours.pop(index)
-                differences += [np.abs(np.subtract(one.values, other.values)).max()] if np.size(one.values) else []
+                differences += (
+                    [np.abs(np.subtract(one.values, other.values)).max()]
+                    if np.size(one.values)
+                    else []
+                )
     options = f"`{model.options}`" if model.options else "none"
     difference = f"{max(differences):.1g}" if differences else "-"
-    return f"| {model.name} | {model.maker} | {options} | {num_stages} | {len(files)} {model.inputs} | {same} of {total} | {difference} |"
+    return (
+        f"| {model.name} | {model.maker} | {options} | {num_stages} | {len(files)} {model.inputs} |"
+        f" {same} of {total} | {difference} |"
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("work", type=Path)
     parser.add_argument("inputs", type=Path)
-    parser.add_argument("names", nargs="*", help=f"all by default: {', '.join(model.name for model in MODELS)}")
+    parser.add_argument(
+        "names", nargs="*", help=f"all by default: {', '.join(model.name for model in MODELS)}"
+    )
     arguments = parser.parse_args()
     os.environ["DRLCTL_CACHE"] = str(arguments.work.resolve() / "cache")
     sys.path.append(str(arguments.inputs / "ultraface"))
-    print("| model | publisher | options needed | stages | inputs | same prediction | largest difference |\n|---|---|---|---|---|---|---|")
+    print(
+        "| model | publisher | options needed | stages | inputs | same prediction | largest"
+        " difference |\n|---|---|---|---|---|---|---|"
+    )
     for model in MODELS:
         if model.name in arguments.names or not arguments.names:
             with redirect_stdout(sys.stderr):  # some pipelines print

@@ -31,10 +31,14 @@ def load_network(target: str) -> Callable[[Tensors], Tensors]:
     if target.startswith("hf://"):
         owner, repository, file = name.split("/", 2)
         target = import_module("huggingface_hub").hf_hub_download(f"{owner}/{repository}", file)
+
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     options.log_severity_level = 3
-    return partial(_run_session, onnxruntime.InferenceSession(target, options, providers=["CPUExecutionProvider"]))
+    return partial(
+        _run_session,
+        onnxruntime.InferenceSession(target, options, providers=["CPUExecutionProvider"]),
+    )
 
 
 def _run_session(session: Any, inputs: Tensors) -> Tensors:
@@ -72,13 +76,19 @@ def _load_processor(kind: str, target: str, **options: Any) -> Any:
 def read_for_timm(target: str, file: Path) -> Tensors:
     timm = import_module("timm")
     published = timm.get_pretrained_cfg(target.removeprefix("hf://timm/")).to_dict()
-    transform = timm.data.create_transform(**timm.data.resolve_data_config(pretrained_cfg=published))
+    transform = timm.data.create_transform(
+        **timm.data.resolve_data_config(pretrained_cfg=published)
+    )
     return {"x": transform(Image.open(file).convert("RGB"))[None].numpy()}
 
 
 def read_for_transformers(target: str, file: Path, **options: Any) -> Tensors:
     processor = _load_processor("AutoImageProcessor", target, backend="pil")
-    return {"pixel_values": processor(Image.open(file).convert("RGB"), return_tensors="np", **options)["pixel_values"]}
+    return {
+        "pixel_values": processor(Image.open(file).convert("RGB"), return_tensors="np", **options)[
+            "pixel_values"
+        ]
+    }
 
 
 def read_for_ultraface(_target: str, file: Path) -> Tensors:
@@ -114,23 +124,37 @@ def read_for_paddle(_target: str, file: Path, height: int) -> Tensors:
 def _read_bgr(file: Path, width: int, height: int) -> np.ndarray:
     """Levels of 0 to 255, float32 [1, 3, height, width]."""
     cv2 = import_module("cv2")
-    return cv2.resize(cv2.imread(str(file)), (width, height)).transpose(2, 0, 1)[None].astype(np.float32)
+    return (
+        cv2.resize(cv2.imread(str(file)), (width, height))
+        .transpose(2, 0, 1)[None]
+        .astype(np.float32)
+    )
 
 
 def read_for_silero(_target: str, file: Path, window: int = 576) -> Tensors:
     """The window that ends with the loudest sample."""
     samples = wavfile.read(file)[1].astype(np.float32) / 2**15
     start = max(0, samples.argmax() + 1 - window)
-    return {"input": samples[None, start : start + window], "state": np.zeros((2, 1, 128), np.float32), "sr": np.array(SAMPLING_RATE_HZ)}
+    return {
+        "input": samples[None, start : start + window],
+        "state": np.zeros((2, 1, 128), np.float32),
+        "sr": np.array(SAMPLING_RATE_HZ),
+    }
 
 
 def read_sound(target: str, file: Path) -> Tensors:
     samples = wavfile.read(file)[1].astype(np.float32) / 2**15
-    return dict(_load_processor("AutoFeatureExtractor", target)(samples, sampling_rate=SAMPLING_RATE_HZ, return_tensors="np"))
+    return dict(
+        _load_processor("AutoFeatureExtractor", target)(
+            samples, sampling_rate=SAMPLING_RATE_HZ, return_tensors="np"
+        )
+    )
 
 
 def read_text(target: str, file: Path) -> Tensors:
-    tokenise = partial(_load_processor("AutoTokenizer", target), file.read_text(), return_tensors="np")
+    tokenise = partial(
+        _load_processor("AutoTokenizer", target), file.read_text(), return_tensors="np"
+    )
     if target.endswith(".onnx"):
         return dict(tokenise())
     return dict(tokenise(padding="max_length", max_length=NUM_TOKENS, return_token_type_ids=False))

@@ -1,9 +1,11 @@
-"""Three hosts in network namespaces, deployed as in docs/deploy/machines.md, on links that drlctl does not emulate.
+"""Three hosts in network namespaces, deployed as in docs/deploy/machines.md, on links that drlctl
+does not emulate.
 
     device --wire-- modem --rate and buffer--> edge, controller --wire-- cloud
 
-The kernel limits the uplink (tbf) and runs TCP (CUBIC).  The wires delay and lose packets (wire.py).  Each host has its own keys
-and cache.  The process that uses this module is the device's host, so it must first call `become_device`.
+The kernel limits the uplink (tbf) and runs TCP (CUBIC). The wires delay and lose packets (wire.py).
+Each host has its own keys and cache. The process that uses this module is the device's host, so it
+must first call `become_device`.
 """
 
 from __future__ import annotations
@@ -43,11 +45,23 @@ FRAME_BYTES = 1514
 
 def why_impossible() -> str:
     """What this machine lacks for the network; empty if nothing."""
-    if missing := [tool for tool in ("unshare", "nsenter", "ip", "tc") if shutil.which(tool) is None]:
+    if missing := [
+        tool for tool in ("unshare", "nsenter", "ip", "tc") if shutil.which(tool) is None
+    ]:
         return f"needs Linux with {', '.join(missing)}"
-    canary = "ip tuntap add dev canary mode tun && tc qdisc add dev canary root tbf rate 1mbit burst 1600 limit 30000"
-    done = subprocess.run([*UNSHARE, "sh", "-c", canary], capture_output=True, text=True, check=False)
-    return f"needs network namespaces with TUN and tbf: {done.stderr.strip()}" if done.returncode else ""
+
+    canary = (
+        "ip tuntap add dev canary mode tun && tc qdisc add dev canary root tbf rate 1mbit burst"
+        " 1600 limit 30000"
+    )
+    done = subprocess.run(
+        [*UNSHARE, "sh", "-c", canary], capture_output=True, text=True, check=False
+    )
+    return (
+        f"needs network namespaces with TUN and tbf: {done.stderr.strip()}"
+        if done.returncode
+        else ""
+    )
 
 
 def become_device() -> None:
@@ -56,12 +70,19 @@ def become_device() -> None:
         if reason := why_impossible():
             sys.exit(f"error: this {reason}")
         os.execvpe(
-            UNSHARE[0], [*UNSHARE, *sys.orig_argv], {**os.environ, "DRLCTL_IS_DEVICE": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+            UNSHARE[0],
+            [*UNSHARE, *sys.orig_argv],
+            {
+                **os.environ,
+                "DRLCTL_IS_DEVICE": "1",
+                "OMP_NUM_THREADS": "1",
+                "PYTHONUNBUFFERED": "1",
+            },
         )
 
 
 class Network:
-    """The hosts and their links, with only this version of IP.  `stack` ends all processes."""
+    """The hosts and their links, with only this version of IP. `stack` ends all processes."""
 
     def __init__(self, stack: ExitStack, ip_version: int = 4) -> None:
         self._stack = stack
@@ -69,35 +90,91 @@ class Network:
         self._pids = {"device": os.getpid()}
         for host in ("device", "modem", "edge", "cloud"):
             self._add_host(host)
+
         self._uplink = self._wire("modem", "device")
         wan = self._wire("edge", "cloud")
-        self.shell("modem", f"ip link add name neck type veth peer name neck netns {self._pids['edge']}")
-        ends = (("device", "far", 1, 1), ("modem", "near", 1, 2), ("modem", "neck", 2, 1), ("edge", "neck", 2, 2))
-        for host, interface, link, number in (*ends, ("edge", "near", 3, 1), ("cloud", "far", 3, 2)):
-            self.shell(host, f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface} up txqueuelen 10000")
-        for host, link, number in (("device", 1, 2), ("modem", 2, 2), ("edge", 2, 1), ("cloud", 3, 1)):
-            self.shell(host, f"ip -{ip_version} route add default via {self.ip(link, number)} congctl cubic")
+        self.shell(
+            "modem", f"ip link add name neck type veth peer name neck netns {self._pids['edge']}"
+        )
+        ends = (
+            ("device", "far", 1, 1),
+            ("modem", "near", 1, 2),
+            ("modem", "neck", 2, 1),
+            ("edge", "neck", 2, 2),
+        )
+        for host, interface, link, number in (
+            *ends,
+            ("edge", "near", 3, 1),
+            ("cloud", "far", 3, 2),
+        ):
+            self.shell(
+                host,
+                f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface}"
+                " up txqueuelen 10000",
+            )
+
+        for host, link, number in (
+            ("device", 1, 2),
+            ("modem", 2, 2),
+            ("edge", 2, 1),
+            ("cloud", 3, 1),
+        ):
+            self.shell(
+                host,
+                f"ip -{ip_version} route add default via {self.ip(link, number)} congctl cubic",
+            )
+
         self._set(wan, WAN_DELAY_S, 0.0)
         self.set_link(20)
 
     def _add_host(self, host: str) -> None:
         if host not in self._pids:
-            holder = self.spawn("device", "unshare", "--net", "sh", "-c", "echo; read line", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            holder = self.spawn(
+                "device",
+                "unshare",
+                "--net",
+                "sh",
+                "-c",
+                "echo; read line",
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
             assert holder.stdout is not None
             holder.stdout.readline()
             self._pids[host] = holder.pid
-        self.shell(host, "ip link set lo up; echo 1 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding")
+
+        self.shell(
+            host,
+            "ip link set lo up; echo 1 | tee /proc/sys/net/ipv4/ip_forward"
+            " /proc/sys/net/ipv6/conf/all/forwarding",
+        )
         self.shell(host, "echo 0 > /proc/sys/net/ipv6/conf/default/accept_dad")
 
     def add_device(self, host: str, mbit: float) -> None:
-        """A further host with a cable to the edge.  The kernel limits its uplink, and nothing delays it."""
+        """A further host with a cable to the edge.
+
+        The kernel limits its uplink, and nothing delays it.
+        """
         link = len(self._pids)
         self._add_host(host)
-        self.shell("edge", f"ip link add name to{link} type veth peer name far netns {self._pids[host]}")
+        self.shell(
+            "edge", f"ip link add name to{link} type veth peer name far netns {self._pids[host]}"
+        )
         for side, interface, number in (("edge", f"to{link}", 2), (host, "far", 1)):
-            self.shell(side, f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface} up")
-        self.shell(host, f"ip -{self._version} route add default via {self.ip(link, 2)} congctl cubic")
-        self.shell(host, f"tc qdisc add dev far root tbf rate {mbit * 1e3:.0f}kbit burst 1600 limit {LEAST_BUFFER_BYTES}")
+            self.shell(
+                side,
+                f"ip address add {self._on(link, number)} dev {interface}; ip link set {interface}"
+                " up",
+            )
+
+        self.shell(
+            host, f"ip -{self._version} route add default via {self.ip(link, 2)} congctl cubic"
+        )
+        self.shell(
+            host,
+            f"tc qdisc add dev far root tbf rate {mbit * 1e3:.0f}kbit burst 1600 limit"
+            f" {LEAST_BUFFER_BYTES}",
+        )
 
     def on(self, host: str, *command: object) -> list[str]:
         """The command line that runs a command on a host."""
@@ -129,7 +206,9 @@ class Network:
 
     def _wire(self, near: str, far: str) -> subprocess.Popen[bytes]:
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
-        wire = self.spawn(near, sys.executable, Path(__file__).with_name("wire.py"), "near", "far", **pipes)
+        wire = self.spawn(
+            near, sys.executable, Path(__file__).with_name("wire.py"), "near", "far", **pipes
+        )
         assert wire.stdout is not None
         wire.stdout.readline()
         self.shell(near, f"ip link set far netns {self._pids[far]}")
@@ -139,25 +218,36 @@ class Network:
         assert wire.stdin is not None
         wire.stdin.write(f"{delay_s} {loss}\n".encode())
 
-    def set_link(self, mbit: float, round_trip_s: float = 0.03, buffer_s: float = 0.1, loss: float = 0.0) -> None:
-        """Set the uplink.  The downlink has the same delay and loss, and no limit."""
+    def set_link(
+        self, mbit: float, round_trip_s: float = 0.03, buffer_s: float = 0.1, loss: float = 0.0
+    ) -> None:
+        """Set the uplink. The downlink has the same delay and loss, and no limit."""
         self.set_rate(mbit, max(LEAST_BUFFER_BYTES, mbit * 125_000 * buffer_s))
         self._set(self._uplink, round_trip_s / 2, loss)
 
     def set_rate(self, mbit: float, buffer_bytes: float) -> None:
         burst_bytes = max(1600, mbit * 40)
         self.shell(
-            "modem", f"tc qdisc replace dev neck root tbf rate {mbit * 1e3:.0f}kbit burst {burst_bytes:.0f} limit {buffer_bytes:.0f}"
+            "modem",
+            f"tc qdisc replace dev neck root tbf rate {mbit * 1e3:.0f}kbit burst {burst_bytes:.0f}"
+            f" limit {buffer_bytes:.0f}",
         )
 
     def change_address(self) -> None:
         """The device gets another address, and its connections are not told."""
         route = f"ip -{self._version} route replace default via {self.ip(1, 2)} congctl cubic"
-        self.shell("device", f"ip address del {self._on(1, 1)} dev far; ip address add {self._on(1, 77)} dev far; {route}")
+        self.shell(
+            "device",
+            f"ip address del {self._on(1, 1)} dev far; ip address add {self._on(1, 77)} dev far;"
+            f" {route}",
+        )
 
 
 class Site:
-    """A site on a network, with its controller on the edge's host.  `work` keeps the machines' folders and logs."""
+    """A site on a network, with its controller on the edge's host.
+
+    `work` keeps the machines' folders and logs.
+    """
 
     def __init__(self, network: Network, work: Path, model_dir: Path, site_config: str) -> None:
         self.network = network
@@ -166,7 +256,12 @@ class Site:
         self.folder = work / "controller"
         if not has_members(self.folder):
             (work / "my.toml").write_text(site_config)
-            prepare_site(self.folder, f"tcp://{network.everywhere}:{PORTS['controller']}", "localhost:0", [network.ip(*PLACES["edge"])])
+            prepare_site(
+                self.folder,
+                f"tcp://{network.everywhere}:{PORTS['controller']}",
+                "localhost:0",
+                [network.ip(*PLACES["edge"])],
+            )
             publish(self.folder, [model_dir], site_config=load_scenario(work / "my.toml"))
 
     def keys(self, user: str) -> Path:
@@ -187,14 +282,31 @@ class Site:
 
     def release(self, bundle: Bundle, rule: str = "") -> str:
         """Order a policy without a canary, and return its digest."""
-        release, _ = publish(self.folder, policies=[ModelPolicy(bundle, rule, bundle.manifest.cost_model if rule else None)], mode="direct")
+        release, _ = publish(
+            self.folder,
+            policies=[ModelPolicy(bundle, rule, bundle.manifest.cost_model if rule else None)],
+            mode="direct",
+        )
         return release.policies[bundle.manifest.cost_model.model].digest
 
     def start_node(self, tier: Tier) -> None:
-        """Start a machine again.  The first time, it joins."""
+        """Start a machine again. The first time, it joins."""
         token = [] if self.keys(tier).exists() else [issue_token(self.folder, tier, 3600.0)[0]]
         listen = f"tcp://{self.network.everywhere}:{PORTS[tier]}"
-        self.start(tier, tier, "join", *token, "--folder", tier, "--name", tier, "--listen", listen, "--http", "")
+        self.start(
+            tier,
+            tier,
+            "join",
+            *token,
+            "--folder",
+            tier,
+            "--name",
+            tier,
+            "--listen",
+            listen,
+            "--http",
+            "",
+        )
 
     def start_controller(self) -> None:
         self.start("controller", "edge", "serve")
@@ -203,7 +315,9 @@ class Site:
         """Start a node or the controller again, and wait until it is ready."""
         self.kill(name)
         with (self.work / f"{name}.log").open("ab") as log:
-            process = self.processes[name] = self.drlctl(host, *arguments, stdout=subprocess.PIPE, stderr=log)
+            process = self.processes[name] = self.drlctl(
+                host, *arguments, stdout=subprocess.PIPE, stderr=log
+            )
         assert process.stdout is not None
         assert json.loads(process.stdout.readline() or "{}").get("ready"), self.log(name)[-2000:]
 
@@ -217,5 +331,8 @@ class Site:
 
     @contextmanager
     def client(self, name: str = "device", user: str = "controller") -> Iterator[Session]:
-        with Context(str(self.keys(user))) as context, Session(context, self.address(name)) as session:
+        with (
+            Context(str(self.keys(user))) as context,
+            Session(context, self.address(name)) as session,
+        ):
             yield session

@@ -1,9 +1,12 @@
-"""The model of TCP in runtime/transport/tcp_model.py against Linux.  Needs Linux, and takes three minutes.
+"""The model of TCP in runtime/transport/tcp_model.py against Linux.
+
+Needs Linux, and takes three minutes.
 
     python -m benchmarks.network.tcp
 
-Plain sockets send payloads with random pauses over the uplink of network.py, with or without ten heartbeats a second.
-Each line has the mean time until a payload's response: on Linux, in the model, and as round trip plus bytes over rate.
+Plain sockets send payloads with random pauses over the uplink of network.py, with or without ten
+heartbeats a second. Each line has the mean time until a payload's response: on Linux, in the model,
+and as round trip plus bytes over rate.
 """
 
 from __future__ import annotations
@@ -73,10 +76,18 @@ def is_answered(connection: socket.socket) -> bool:
 
 
 def in_model(
-    bytes_per_s: float, round_trip_s: float, loss: float, num_bytes: int, pauses_s: list[float], has_heartbeats: bool
+    bytes_per_s: float,
+    round_trip_s: float,
+    loss: float,
+    num_bytes: int,
+    pauses_s: list[float],
+    has_heartbeats: bool,
 ) -> list[float]:
     rate = ConstantRate(bytes_per_s=bytes_per_s)
-    up, down = (EmulatedLink(rate, Line(round_trip_s / 2, 0.0, loss), "uplink", way, PERIOD_S) for way in ("up", "down"))
+    up, down = (
+        EmulatedLink(rate, Line(round_trip_s / 2, 0.0, loss), "uplink", way, PERIOD_S)
+        for way in ("up", "down")
+    )
     now_s = 0.0
     times_s = []
     for number, pause_s in enumerate(pauses_s[NUM_FIRST:] * 50):
@@ -101,12 +112,22 @@ def main() -> None:
             network.set_link(mbit, round_trip_s, loss=loss)
             bytes_per_s = mbit * 125_000 * PACKET_BYTES / FRAME_BYTES
             for num_bytes in SIZES:
-                real_s = statistics.fmean(on_linux(network.ip(*PLACES["edge"]), num_bytes, pauses_s, has_heartbeats))
-                model_s = statistics.fmean(in_model(bytes_per_s, round_trip_s, loss, num_bytes, pauses_s, has_heartbeats))
-                case = f"{mbit} Mbit/s, round trip {round_trip_s * 1e3:g} ms, loss {loss:.0%}, {num_bytes / 1e3:g} kB"
+                real_s = statistics.fmean(
+                    on_linux(network.ip(*PLACES["edge"]), num_bytes, pauses_s, has_heartbeats)
+                )
+                model_s = statistics.fmean(
+                    in_model(bytes_per_s, round_trip_s, loss, num_bytes, pauses_s, has_heartbeats)
+                )
+                case = (
+                    f"{mbit} Mbit/s, round trip {round_trip_s * 1e3:g} ms, loss {loss:.0%},"
+                    f" {num_bytes / 1e3:g} kB"
+                )
                 case += "" if has_heartbeats else ", no heartbeats"
                 plain_s = round_trip_s + num_bytes / bytes_per_s
-                print(f"{case}: Linux {real_s * 1e3:.0f} ms, model {model_s * 1e3:.0f} ms, without TCP {plain_s * 1e3:.0f} ms")
+                print(
+                    f"{case}: Linux {real_s * 1e3:.0f} ms, model {model_s * 1e3:.0f} ms, without"
+                    f" TCP {plain_s * 1e3:.0f} ms"
+                )
 
 
 if __name__ == "__main__":

@@ -1,8 +1,11 @@
-"""A wire between two TUN interfaces that delays and loses IP packets, for kernels without netem.  See network.py.
+"""A wire between two TUN interfaces that delays and loses IP packets, for kernels without netem.
+
+See network.py.
 
     python -m benchmarks.network.wire NEAR FAR
 
-It prints an empty line when the interfaces exist.  Each line on its input sets the delay of each way and the loss: `0.015 0.02`.
+It prints an empty line when the interfaces exist. Each line on its input sets the delay of each way
+and the loss: `0.015 0.02`.
 """
 
 from __future__ import annotations
@@ -45,6 +48,7 @@ def main() -> None:
                 delay_s, loss = map(float, data.splitlines()[-1].split())
             else:
                 return
+
         for target, way in ways.items():
             while way and way[0][0] <= time.monotonic():
                 os.write(target, way.popleft()[1])

@@ -1,9 +1,11 @@
-"""The top of docs/deploy/machines.md on three hosts with delayed links, the device behind NAT; then kills, a restore and a removal.
+"""The top of docs/deploy/machines.md on three hosts with delayed links, the device behind NAT; then
+kills, a restore and a removal.
 
     python -m benchmarks.operations.joining MODEL.onnx IMAGES
 
-MODEL.onnx is a classifier with ImageNet's preprocessing.  Each host has an empty home folder.  The device's processor is slowed by a
-program that competes with it.  Needs what benchmarks/network/namespaces.py needs, and nft and curl.
+MODEL.onnx is a classifier with ImageNet's preprocessing. Each host has an empty home folder. The
+device's processor is slowed by a program that competes with it. Needs what
+benchmarks/network/namespaces.py needs, and nft and curl.
 """
 
 from __future__ import annotations
@@ -42,17 +44,25 @@ class Hosts:
         folder = self._work / (home or host)
         folder.mkdir(exist_ok=True)
         print(f"{host}$ drlctl {' '.join(str(one)[:60] for one in arguments)}")
-        clean = {name: value for name, value in os.environ.items() if not name.startswith(("DRLCTL_", "XDG_"))}
+        clean = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("DRLCTL_", "XDG_"))
+        }
         with (folder / "log").open("ab") as log:
             environment = clean | {"HOME": str(folder), "TMPDIR": str(folder)}
             command = (sys.executable, "-m", "drlctl", *arguments)
-            return self.network.spawn(host, *command, env=environment, cwd=folder, stdout=subprocess.PIPE, stderr=log)
+            return self.network.spawn(
+                host, *command, env=environment, cwd=folder, stdout=subprocess.PIPE, stderr=log
+            )
 
     def run(self, host: str, *arguments: object, home: str = "") -> tuple[int, str]:
         """The exit code, and what it printed; after a failure also the last line of its errors."""
         process = self.start(host, *arguments, home=home)
         text = process.communicate()[0].decode()
-        return process.returncode, text + ("".join(self.log(home or host).splitlines(True)[-1:]) if process.returncode else "")
+        return process.returncode, text + (
+            "".join(self.log(home or host).splitlines(True)[-1:]) if process.returncode else ""
+        )
 
     def log(self, host: str) -> str:
         return (self._work / host / "log").read_text()
@@ -69,14 +79,25 @@ def until(what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) 
 
 def curl(image: Path) -> dict[str, Any]:
     """The device's response; empty for none."""
-    command = ["curl", "-sf", "--data-binary", f"@{image}", "127.0.0.1:8000/v2/models/classifier/infer"]
-    return dict(json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}"))
+    command = [
+        "curl",
+        "-sf",
+        "--data-binary",
+        f"@{image}",
+        "127.0.0.1:8000/v2/models/classifier/infer",
+    ]
+    return dict(
+        json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}")
+    )
 
 
 def tally(images: list[Path]) -> None:
     responses = [curl(image) for image in images]
     places = Counter(
-        f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}" if one else "NO response" for one in responses
+        f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}"
+        if one
+        else "NO response"
+        for one in responses
     )
     print(f"  {len(responses)} requests by curl: {dict(places)}")
 
@@ -95,7 +116,10 @@ def tokens_of(init: subprocess.Popen[bytes]) -> dict[str, str]:
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
-    for each in (psutil.Process(process.pid), *psutil.Process(process.pid).children(recursive=True)):
+    for each in (
+        psutil.Process(process.pid),
+        *psutil.Process(process.pid).children(recursive=True),
+    ):
         each.kill()
     process.wait()
 
@@ -110,7 +134,11 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
         code, text = hosts.run("edge", "status")
         print("".join(f"  | {line}\n" for line in text.splitlines()) + f"  exit code {code}")
 
-    print(hosts.run("edge", "models", "add", model, "--name", "classifier", "--unlabelled", folder)[1][-300:])
+    print(
+        hosts.run("edge", "models", "add", model, "--name", "classifier", "--unlabelled", folder)[
+            1
+        ][-300:]
+    )
     init = hosts.start("edge", "init", "classifier", "--name", "box")
     tokens = tokens_of(init)
     hosts.start("cloud", "join", tokens["cloud"], "--name", "big")
@@ -151,14 +179,18 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
 def slow_down(network: Network, device: subprocess.Popen[bytes]) -> None:
     """Give the device a small share of one core."""
     core = {max(os.sched_getaffinity(0))}
-    rival = network.spawn("device", "sh", "-c", f"while kill -0 {device.pid} 2>/dev/null; do :; done")
+    rival = network.spawn(
+        "device", "sh", "-c", f"while kill -0 {device.pid} 2>/dev/null; do :; done"
+    )
     for process in (rival, device):
         os.sched_setaffinity(process.pid, core)
     os.setpriority(os.PRIO_PROCESS, device.pid, min(19, os.nice(0) + 10))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("model", type=Path)
     parser.add_argument("images", type=Path)
     given = parser.parse_args()

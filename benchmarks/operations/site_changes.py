@@ -1,7 +1,9 @@
-"""Changes of a running site: joining and removal among 2,000 members, and a release over a long and over a slow link.
+"""Changes of a running site: joining and removal among 2,000 members, and a release over a long and
+over a slow link.
 
-The controller, an edge and a device are real processes on kernel links (network.py).  The other members are SIMULATED idle devices
-with real connections (many_devices.py).  MODEL should have some tens of MB.
+The controller, an edge and a device are real processes on kernel links (network.py). The other
+members are SIMULATED idle devices with real connections (many_devices.py). MODEL should have some
+tens of MB.
 """
 
 from __future__ import annotations
@@ -47,7 +49,12 @@ def time_until(condition: Callable[[], object]) -> float:
 def ask_edge(site: Site) -> float:
     """The latency of a request that the device sends to the edge; 0 without a response."""
     manifest = load_manifest(ensure_model(SMALL_MODEL))
-    decision = Decision(model=SMALL_MODEL, variant="fp32", exit=len(manifest.exit_ends) - 1, cuts=(0, manifest.num_stages))
+    decision = Decision(
+        model=SMALL_MODEL,
+        variant="fp32",
+        exit=len(manifest.exit_ends) - 1,
+        cuts=(0, manifest.num_stages),
+    )
     (image,) = make_random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
     with site.client() as device:
         outcome = device.infer(SMALL_MODEL, image, 5.0, decision)
@@ -82,7 +89,9 @@ def simulate_members(site: Site, number: int) -> Iterator[None]:
         contexts = [stack.enter_context(Context()) for _ in range(0, number, DEVICES_IN_CONTEXT)]
         devices = []
         for context, (name, key) in zip(itertools.cycle(contexts), keys.items()):
-            node, follower = (stack.enter_context(closing(context.open_dealer(address, own=key))) for _ in "ab")
+            node, follower = (
+                stack.enter_context(closing(context.open_dealer(address, own=key))) for _ in "ab"
+            )
             devices.append(SimulatedDevice(name, node, follower, model, 1e-9))
             devices[-1].error = "it is simulated"  # so it fetches nothing
             time.sleep(0.005)
@@ -110,7 +119,11 @@ def change_members(site: Site, number: int) -> None:
             time_until(lambda: ask_edge(site))
             joined_at_s = time.monotonic()
             assert site.drlctl("edge", "remove", "device").wait() == 0
-            print(f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to a response of the edge;", end=" ")
+            print(
+                f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to a response of"
+                " the edge;",
+                end=" ",
+            )
             print(f"`remove` is confirmed after {time.monotonic() - joined_at_s:.1f} s")
             assert not ask_edge(site)
             site.kill("device")
@@ -129,25 +142,41 @@ def release_model(site: Site, model_dir: Path) -> None:
     publish(site.folder, [model_dir], mode="direct")
     time_until(lambda: count_stored_bytes(site) > before + 1e6)
     before, began_at_s = count_stored_bytes(site), time.monotonic()
-    median_s, longest_s = np.quantile([ask_edge(site) or np.inf for _ in range(50)], (0.5, 1), method="nearest")
+    median_s, longest_s = np.quantile(
+        [ask_edge(site) or np.inf for _ in range(50)], (0.5, 1), method="nearest"
+    )
     mbit = (count_stored_bytes(site) - before) * 8e-6 / (time.monotonic() - began_at_s)
     print(f"100 ms, 2 Mbit/s, a buffer of 4 s: the release gets {mbit:.1f} Mbit/s")
-    print(f"  a request takes {median_s:.2f} s, at most {longest_s:.2f} s; without the release {quiet_s:.2f} s")
+    print(
+        f"  a request takes {median_s:.2f} s, at most {longest_s:.2f} s; without the release"
+        f" {quiet_s:.2f} s"
+    )
     site.kill("device")
     network.shell("edge", "tc qdisc del dev neck root")
     for path in sorted((site.work / "device/files").iterdir()):
         if path.name not in kept:
             path.unlink()
+
     before = count_stored_bytes(site)
     site.start_node("device")
     needed = sum(file.num_bytes for file in set(list_files(load_manifest(model_dir), "device")))
     took_s = time_until(lambda: count_stored_bytes(site) >= before + needed)
-    print(f"100 ms without a limit: {needed / 1e6:.0f} MB arrive at {needed * 8e-6 / took_s:.0f} Mbit/s")
+    print(
+        f"100 ms without a limit: {needed / 1e6:.0f} MB arrive at {needed * 8e-6 / took_s:.0f}"
+        " Mbit/s"
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.operations.site_changes", description=__doc__)
-    parser.add_argument("model", nargs="?", metavar="MODEL", help="as `drlctl models list` names it; without it, no release is measured")
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.operations.site_changes", description=__doc__
+    )
+    parser.add_argument(
+        "model",
+        nargs="?",
+        metavar="MODEL",
+        help="as `drlctl models list` names it; without it, no release is measured",
+    )
     parser.add_argument("--members", type=int, default=2000, help="0 for none")
     given = parser.parse_args()
     become_device()

@@ -1,9 +1,11 @@
-"""Bytes, time and accuracy of each wire codec on the activations at every partition point of digits-cnn.
+"""Bytes, time and accuracy of each wire codec on the activations at every partition point of
+digits-cnn.
 
     python -m benchmarks.performance.codecs [NUM_IMAGES]
 
-`share` is relative to the uncompressed bytes.  Times are medians over images of the fastest of three runs.
-`points` is the change of the last exit's accuracy in percentage points when inference continues from the decoded activations.
+`share` is relative to the uncompressed bytes. Times are medians over images of the fastest of three
+runs. `points` is the change of the last exit's accuracy in percentage points when inference
+continues from the decoded activations.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ from drlctl.runtime.transport.frames import count_frame_bytes
 LOSSLESS = [name for name in CODECS if name.startswith(IDENTITY)]
 """The codecs to compare on integer tensors, which lossy codecs do not change."""
 HEAD = (
-    f"{'variant':8}{'cut':>4}{'dtype':>9}{'zeros':>7}{'raw B':>8}  {'codec':14}{'share':>7}{'encode us':>11}{'decode us':>11}{'points':>8}"
+    f"{'variant':8}{'cut':>4}{'dtype':>9}{'zeros':>7}{'raw B':>8}"
+    f"  {'codec':14}{'share':>7}{'encode us':>11}{'decode us':>11}{'points':>8}"
 )
 
 
@@ -47,11 +50,25 @@ def main(num_images: int = 300) -> None:
 def lines(engine: Engine, variant: str, cut: int, examples: Examples) -> Iterator[str]:
     """The rows of one partition point, one per codec."""
     last = len(engine.manifest.exit_ends) - 1
-    samples = [engine.run(variant, 0, cut, None, [image]) if cut else [image] for image in examples.images]
+    samples = [
+        engine.run(variant, 0, cut, None, [image]) if cut else [image] for image in examples.images
+    ]
 
     def accuracy(codec: str) -> float:
-        responses = [engine.run(variant, cut, engine.manifest.num_stages, last, unpack(pack(sample, codec)).tensors) for sample in samples]
-        return float(np.mean([logits.argmax() == label for (logits,), label in zip(responses, examples.labels, strict=True)]))
+        responses = [
+            engine.run(
+                variant, cut, engine.manifest.num_stages, last, unpack(pack(sample, codec)).tensors
+            )
+            for sample in samples
+        ]
+        return float(
+            np.mean(
+                [
+                    logits.argmax() == label
+                    for (logits,), label in zip(responses, examples.labels, strict=True)
+                ]
+            )
+        )
 
     reference = accuracy(IDENTITY)
     zeros = np.mean([np.mean(tensor == 0) for sample in samples for tensor in sample])
@@ -59,7 +76,9 @@ def lines(engine: Engine, variant: str, cut: int, examples: Examples) -> Iterato
     raw_bytes = mean_bytes(IDENTITY, samples)
     for codec in CODECS if "float" in dtypes else LOSSLESS:
         points = 100.0 * (accuracy(codec) - reference)
-        yield f"{variant:8}{cut:4}{dtypes:>9}{zeros:7.0%}{raw_bytes:8.0f}  {codec:14}" + columns(codec, samples, points)
+        yield f"{variant:8}{cut:4}{dtypes:>9}{zeros:7.0%}{raw_bytes:8.0f}  {codec:14}" + columns(
+            codec, samples, points
+        )
 
 
 def columns(codec: str, samples: list[list[np.ndarray]], points: float) -> str:

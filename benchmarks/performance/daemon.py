@@ -1,8 +1,8 @@
 """Time that a device needs for one decision, for each kind of policy that a controller can give it.
 
-Every round measures all of them, so that a busy host hits them alike.  The bundle has random weights.  The class is
-examples/own_heuristic.py, once in this process, and once in a process of its own, as a device runs it.
-benchmarks/operations/many_devices.py measures the controller itself.
+Every round measures all of them, so that a busy host hits them alike. The bundle has random
+weights. The class is examples/own_heuristic.py, once in this process, and once in a process of its
+own, as a device runs it. benchmarks/operations/many_devices.py measures the controller itself.
 """
 
 from __future__ import annotations
@@ -36,9 +36,14 @@ def random_bundle() -> Bundle:
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         every = build_cost_model(load_profile(path), scenario)
     cost_model: CostModel = build_action_set(every, samples=2000)
-    shape = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE)
+    shape = NetworkShape(
+        state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE
+    )
     rng = np.random.default_rng(0)
-    arrays = {name: np.asarray(0.1 * rng.standard_normal(size), np.float32) for name, size in shape.list_tensor_shapes().items()}
+    arrays = {
+        name: np.asarray(0.1 * rng.standard_normal(size), np.float32)
+        for name, size in shape.list_tensor_shapes().items()
+    }
 
     manifest = BundleManifest(
         algorithm="ppo",
@@ -47,7 +52,9 @@ def random_bundle() -> Bundle:
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256="",
-        provenance=Provenance(scenario="congested", seed=0, timesteps=0, profile_digest="", created_at=""),
+        provenance=Provenance(
+            scenario="congested", seed=0, timesteps=0, profile_digest="", created_at=""
+        ),
     )
     return Bundle(manifest=manifest, arrays=arrays)
 
@@ -75,9 +82,14 @@ def main() -> None:
         "bundle": None,
         "named rule (queue-price)": NamedPolicy("queue-price", action_set, action_set),
         "class, in this process": NamedPolicy(OWN_CLASS, action_set, action_set),
-        "class, in its own process": NamedPolicyProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
+        "class, in its own process": NamedPolicyProcess(
+            OWN_CLASS, action_set, action_set, budget_s=10.0
+        ),
     }
-    running = {name: RunningPolicy(policy, named_policy=named_policy) for name, named_policy in named_policies.items()}
+    running = {
+        name: RunningPolicy(policy, named_policy=named_policy)
+        for name, named_policy in named_policies.items()
+    }
     rounds: dict[str, list[list[float]]] = {name: [] for name in running}
     observation = busy_observation()
     for _ in range(ROUNDS):
@@ -85,9 +97,11 @@ def main() -> None:
             responses = [each.decide(observation) for _ in range(REPEATS)]
             assert all(response.reason == "policy" for response in responses), each.failure
             rounds[name].append([response.took_s for response in responses])
+
     print(f"One decision among {action_set.num_decisions} candidates")
     for name, times_s in rounds.items():
         show(name, times_s)
+
     child = max(psutil.Process().children(), key=psutil.Process.create_time)
     print(f"resident memory of the class's process: {child.memory_info().rss / 1e6:.0f} MB")
 
@@ -95,7 +109,8 @@ def main() -> None:
 def show(name: str, rounds: list[list[float]]) -> None:
     times = np.concatenate(rounds) * 1e6
     print(
-        f"{name:<30} p50 {np.quantile(times, 0.5):7.0f} us   p99 {np.quantile(times, 0.99):7.0f} us   least {times.min():7.0f} us",
+        f"{name:<30} p50 {np.quantile(times, 0.5):7.0f} us   p99 {np.quantile(times, 0.99):7.0f}"
+        f" us   least {times.min():7.0f} us",
         flush=True,
     )
 

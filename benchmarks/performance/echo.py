@@ -32,8 +32,8 @@ class Echo:
     def round_trips_s(self, sizes: list[int], repeats: int, pause_s: float = 0.0) -> list[float]:
         """Seconds of each round trip of a message with frames of these sizes, `pause_s` apart.
 
-        The pause matters on virtual machines, where an idle processor is slow to wake: after a millisecond of idle time, a reply
-        takes several times as long as in a tight loop.
+        The pause matters on virtual machines, where an idle processor is slow to wake: after a
+        millisecond of idle time, a reply takes several times as long as in a tight loop.
         """
         frames = [bytes(size) for size in sizes]
         times = []

@@ -1,7 +1,8 @@
 """Benchmark of encryption: round trips with and without keys, for requests of 1 kB, 64 kB and 1 MB.
 
-Two processes answer each request with 100 bytes, one with keys and one without.  The rounds alternate between them.  With keys, all
-bytes are encrypted and authenticated, and the key of each message is looked up.
+Two processes answer each request with 100 bytes, one with keys and one without. The rounds
+alternate between them. With keys, all bytes are encrypted and authenticated, and the key of each
+message is looked up.
 """
 
 from __future__ import annotations
@@ -57,12 +58,21 @@ def main() -> None:
         keys = Path(folder) / "keys"
         make_keys(keys)
         context = stack.enter_context(Context(str(keys)))
-        dealers = [stack.enter_context(closing(context.open_dealer(stack.enter_context(server(each))))) for each in ("", str(keys))]
+        dealers = [
+            stack.enter_context(closing(context.open_dealer(stack.enter_context(server(each)))))
+            for each in ("", str(keys))
+        ]
         for name, num_bytes in SIZES.items():
-            rounds = [[round_trips_s(dealer, num_bytes) for dealer in dealers] for _ in range(ROUNDS)]
+            rounds = [
+                [round_trips_s(dealer, num_bytes) for dealer in dealers] for _ in range(ROUNDS)
+            ]
             plain, secured = (statistics.median(times) * 1e6 for times in zip(*rounds, strict=True))
             ratio = statistics.median(times[1] / times[0] for times in rounds)
-            print(f"{name:<10}{plain:>12.0f} us{secured:>12.0f} us{secured - plain:>12.0f} us{ratio:>8.2f}", flush=True)
+            print(
+                f"{name:<10}{plain:>12.0f} us{secured:>12.0f} us{secured - plain:>12.0f}"
+                f" us{ratio:>8.2f}",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Latency of live requests, relative to ONNX Runtime plus raw ZeroMQ round trips.
 
-The reference runs the same model segments in one process, and a ZeroMQ round trip with the same bytes for every hop.  Nothing is
-emulated.  Every round measures requests and reference.  The reference is measured in a tight loop, and also with pauses of a millisecond,
-because a node also pauses while another one computes, and its caches are colder then.
+The reference runs the same model segments in one process, and a ZeroMQ round trip with the same
+bytes for every hop. Nothing is emulated. Every round measures requests and reference. The reference
+is measured in a tight loop, and also with pauses of a millisecond, because a node also pauses while
+another one computes, and its caches are colder then.
 """
 
 from __future__ import annotations
@@ -43,12 +44,22 @@ class Reference:
         manifest = engine.manifest
         self.engine, self.decision = engine, decision
         self.segments = []
-        self.hops = [sizes(Submit(request_id=1 << 40, model=decision.model, deadline_s=1.0, decision=decision), [image])]
+        self.hops = [
+            sizes(
+                Submit(request_id=1 << 40, model=decision.model, deadline_s=1.0, decision=decision),
+                [image],
+            )
+        ]
         tensors = [image]
         for tier in TIERS:
             start, stop = manifest.get_stage_range(decision, tier)
             if tier != "device" and start < manifest.end(decision):
-                self.hops.append(sizes(Work(request_id=1 << 40, decision=decision, stage=start, budget_s=1.0), tensors))
+                self.hops.append(
+                    sizes(
+                        Work(request_id=1 << 40, decision=decision, stage=start, budget_s=1.0),
+                        tensors,
+                    )
+                )
             if start < stop:
                 exit = decision.exit if stop == manifest.end(decision) else None
                 self.segments.append((start, stop, exit, tensors))
@@ -67,9 +78,13 @@ class Reference:
 
 
 def cells(live: list[float], references: list[tuple[float, float]]) -> str:
-    """Medians over rounds: milliseconds of computing and of round trips, and a request's latency relative to their sum."""
+    """Medians over rounds: milliseconds of computing and of round trips, and a request's latency
+    relative to their sum.
+    """
     compute, echoes = (statistics.median(values) * 1e3 for values in zip(*references, strict=True))
-    ratio = statistics.median(latency / sum(reference) for latency, reference in zip(live, references, strict=True))
+    ratio = statistics.median(
+        latency / sum(reference) for latency, reference in zip(live, references, strict=True)
+    )
     return f"{compute:>10.3f}{echoes:>10.3f}{ratio:>8.2f}"
 
 
@@ -78,8 +93,16 @@ def main() -> None:
     engine = Engine(model_dir)
     engine.preload()
     image = load_examples(model_dir, "test").images[0]
-    reply = sum(sizes(Result(request_id=1 << 40, exit=2, spans=(Span(), Span())), [np.zeros((1, 10), np.float32)]))
-    print("Overhead of the runtime: live p50 / (ONNX Runtime + raw ZeroMQ round trips), without emulation")
+    reply = sum(
+        sizes(
+            Result(request_id=1 << 40, exit=2, spans=(Span(), Span())),
+            [np.zeros((1, 10), np.float32)],
+        )
+    )
+    print(
+        "Overhead of the runtime: live p50 / (ONNX Runtime + raw ZeroMQ round trips), without"
+        " emulation"
+    )
     print(f"{'':<39}{'reference in a loop':>28}{f'with {PAUSE_S * 1e3:g} ms pauses':>28}")
     columns = f"{'compute':>10}{'echoes':>10}{'ratio':>8}"
     print(f"{'decision':<24}{'hops':>5}{'live ms':>10}{columns}{columns}")
@@ -101,8 +124,18 @@ def main() -> None:
                     times.append(time.perf_counter() - start_s)
                     assert outcome.status == "ok", outcome
                 live.append(statistics.median(times))
-                loop.append((reference.compute_p50_s(), sum(echo.p50_s(hop, REPEATS) for hop in reference.hops)))
-                paused.append((reference.compute_p50_s(PAUSE_S), sum(echo.p50_s(hop, REPEATS, PAUSE_S) for hop in reference.hops)))
+                loop.append(
+                    (
+                        reference.compute_p50_s(),
+                        sum(echo.p50_s(hop, REPEATS) for hop in reference.hops),
+                    )
+                )
+                paused.append(
+                    (
+                        reference.compute_p50_s(PAUSE_S),
+                        sum(echo.p50_s(hop, REPEATS, PAUSE_S) for hop in reference.hops),
+                    )
+                )
             row = f"{decision.label():<24}{len(reference.hops):>5}{statistics.median(live) * 1e3:>10.3f}"
             print(row + cells(live, loop) + cells(live, paused), flush=True)
 

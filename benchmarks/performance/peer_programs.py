@@ -1,4 +1,6 @@
-"""The servers and the applications of benchmarks/performance/peers.py.  Other servers' environments run it too, so it needs no drlctl.
+"""The servers and the applications of benchmarks/performance/peers.py.
+
+Other servers' environments run it too, so it needs no drlctl.
 
 PYTHON peer_programs.py serve|ask ROW PORT          with the ONNX file in $BENCH_MODEL, and JPEG files in $BENCH_IMAGES
 """
@@ -36,13 +38,21 @@ def predictor() -> Call:
 
     options = ort.SessionOptions()
     options.intra_op_num_threads = options.inter_op_num_threads = 1
-    session = ort.InferenceSession(os.environ["BENCH_MODEL"], options, providers=["CPUExecutionProvider"])
+    session = ort.InferenceSession(
+        os.environ["BENCH_MODEL"], options, providers=["CPUExecutionProvider"]
+    )
     name = session.get_inputs()[0].name
-    mean, std = np.array([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]], np.float32).reshape(2, 1, 3, 1, 1)
+    mean, std = np.array([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]], np.float32).reshape(
+        2, 1, 3, 1, 1
+    )
     gain, offset = 1 / (255 * std), -mean / std
 
     def predict(content: bytes) -> np.ndarray:
-        image = Image.open(io.BytesIO(content)).convert("RGB").resize((224, 224), Image.Resampling.BILINEAR)
+        image = (
+            Image.open(io.BytesIO(content))
+            .convert("RGB")
+            .resize((224, 224), Image.Resampling.BILINEAR)
+        )
         values = np.ascontiguousarray(np.asarray(image).transpose(2, 0, 1))[None] * gain
         values += offset
         return session.run(None, {name: values})[0]
@@ -54,7 +64,9 @@ def predictor() -> Call:
 
 
 def __getattr__(name: str) -> Any:
-    """MLServer and LitServe import their classes by name, and only their own environment can define them."""
+    """MLServer and LitServe import their classes by name, and only their own environment can define
+    them.
+    """
     makers = {"ForMlserver": _mlserver_class, "ForLitserve": _litserve_class}
     if name not in makers:
         raise AttributeError(name)
@@ -68,9 +80,13 @@ def _mlserver_class() -> Any:
 
     async def predict(self: Any, request: Any) -> Any:
         logits = await asyncio.to_thread(predictor(), request.inputs[0].data[0])
-        return mlserver.types.InferenceResponse(model_name=MODEL, outputs=[NumpyCodec.encode_output("logits", logits)])
+        return mlserver.types.InferenceResponse(
+            model_name=MODEL, outputs=[NumpyCodec.encode_output("logits", logits)]
+        )
 
-    return type("ForMlserver", (mlserver.MLModel,), {"predict": predict, "__module__": "peer_programs"})
+    return type(
+        "ForMlserver", (mlserver.MLModel,), {"predict": predict, "__module__": "peer_programs"}
+    )
 
 
 @cache
@@ -88,14 +104,18 @@ def _litserve_class() -> Any:
 
 
 def serve_socket(port: int) -> None:
-    """The least that a server can do: a thread for each connection reads a length and a file, and writes the logits."""
+    """The least that a server can do: a thread for each connection reads a length and a file, and
+    writes the logits.
+    """
 
     class Handler(socketserver.StreamRequestHandler):
         disable_nagle_algorithm = True
 
         def handle(self) -> None:
             while length := self.rfile.read(4):
-                self.wfile.write(predictor()(self.rfile.read(int.from_bytes(length, "little"))).tobytes())
+                self.wfile.write(
+                    predictor()(self.rfile.read(int.from_bytes(length, "little"))).tobytes()
+                )
 
     socketserver.ThreadingTCPServer.allow_reuse_address = True
     socketserver.ThreadingTCPServer(("127.0.0.1", port), Handler).serve_forever()
@@ -109,8 +129,15 @@ def serve_uvicorn(port: int) -> None:
         parts = [await receive()]
         while parts[-1].get("more_body"):
             parts.append(await receive())
+
         logits = await asyncio.to_thread(predictor(), b"".join(part["body"] for part in parts))
-        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % logits.nbytes)]})
+        await send(
+            {
+                "type": "http.response.start",
+                "status": 200,
+                "headers": [(b"content-length", b"%d" % logits.nbytes)],
+            }
+        )
         await send({"type": "http.response.body", "body": logits.tobytes()})
 
     uvicorn.run(app, port=port, lifespan="off", log_level="error")
@@ -122,7 +149,9 @@ def serve_mlserver(port: int) -> None:
 
     async def run() -> None:
         ports = {"grpc_port": port, "http_port": port + 1, "metrics_port": port + 2}
-        server = mlserver.MLServer(mlserver.Settings(host="127.0.0.1", parallel_workers=0, debug=False, **ports))
+        server = mlserver.MLServer(
+            mlserver.Settings(host="127.0.0.1", parallel_workers=0, debug=False, **ports)
+        )
         await server.start([mlserver.ModelSettings(name=MODEL, implementation=_mlserver_class())])
 
     uvloop.run(run())
@@ -139,17 +168,27 @@ def serve_kserve(port: int) -> None:
 
     model = type("ForKserve", (kserve.Model,), {"predict": predict})(MODEL)
     model.ready = True
-    kserve.ModelServer(grpc_port=port, http_port=port + 1, enable_latency_logging=False).start([model])
+    kserve.ModelServer(grpc_port=port, http_port=port + 1, enable_latency_logging=False).start(
+        [model]
+    )
 
 
 def serve_litserve(port: int) -> None:
     import litserve
 
-    server = litserve.LitServer(_litserve_class()(), accelerator="cpu", workers_per_device=len(os.sched_getaffinity(0)))
-    server.run(host="127.0.0.1", port=port, num_api_servers=1, log_level="error", generate_client_file=False)
+    server = litserve.LitServer(
+        _litserve_class()(), accelerator="cpu", workers_per_device=len(os.sched_getaffinity(0))
+    )
+    server.run(
+        host="127.0.0.1",
+        port=port,
+        num_api_servers=1,
+        log_level="error",
+        generate_client_file=False,
+    )
 
 
-# ---------------------------------------------------------------- applications: each function connects one caller
+# -------------------------------------------------- applications: each function connects one caller
 
 
 def by_socket(port: int) -> Call:
@@ -198,17 +237,30 @@ def by_body(port: int) -> Call:
 
 def by_form(port: int) -> Call:
     post = _poster(port, "/predict")
-    form = b'--end-of-file\r\nContent-Disposition: form-data; name="file"; filename="a"\r\n\r\n%b\r\n--end-of-file--\r\n'
-    return lambda content: post(form % content, {"Content-Type": "multipart/form-data; boundary=end-of-file"})
+    form = (
+        b'--end-of-file\r\nContent-Disposition: form-data; name="file"; filename="a"\r\n\r\n%b\r\n'
+        b"--end-of-file--\r\n"
+    )
+    return lambda content: post(
+        form % content, {"Content-Type": "multipart/form-data; boundary=end-of-file"}
+    )
 
 
 def by_binary_tensors(port: int) -> Call:
     post = _poster(port, f"/v2/models/{MODEL}/infer")
 
     def call(content: bytes) -> np.ndarray:
-        file = {"name": "input", "shape": [1], "datatype": "BYTES", "parameters": {"binary_data_size": 4 + len(content)}}
+        file = {
+            "name": "input",
+            "shape": [1],
+            "datatype": "BYTES",
+            "parameters": {"binary_data_size": 4 + len(content)},
+        }
         text = json.dumps({"inputs": [file], "parameters": {"binary_data_output": True}}).encode()
-        return post(text + len(content).to_bytes(4, "little") + content, {"Inference-Header-Content-Length": str(len(text))})
+        return post(
+            text + len(content).to_bytes(4, "little") + content,
+            {"Inference-Header-Content-Length": str(len(text))},
+        )
 
     return call
 
@@ -273,11 +325,18 @@ def run_callers(calls: list[Call], files: list[bytes], duration_s: float) -> dic
         thread.start()
     for thread in threads:
         thread.join()
-    return {"median_s": float(np.median(latencies_s)), "per_s": len(latencies_s) / (time.perf_counter() - began_s), "errors": errors}
+    return {
+        "median_s": float(np.median(latencies_s)),
+        "per_s": len(latencies_s) / (time.perf_counter() - began_s),
+        "errors": errors,
+    }
 
 
 def ask(row: str, port: int) -> None:
-    """Print the logits of eight files.  Then answer each line `CALLERS SECONDS` with a measurement."""
+    """Print the logits of eight files.
+
+    Then answer each line `CALLERS SECONDS` with a measurement.
+    """
     files = [path.read_bytes() for path in sorted(Path(os.environ["BENCH_IMAGES"]).iterdir())]
     call = connect(row, port, files[0])
     print(json.dumps([call(content).ravel().tolist() for content in files[:8]]), flush=True)
@@ -288,7 +347,8 @@ def ask(row: str, port: int) -> None:
 
 
 if __name__ == "__main__":
-    import peer_programs  # type: ignore[import-not-found]  # the name under which the servers find their classes
+    # The name under which the servers find their classes.
+    import peer_programs  # type: ignore[import-not-found]
 
     job, name, number = sys.argv[1:]
     if job == "ask":

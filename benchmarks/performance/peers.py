@@ -1,15 +1,18 @@
-"""Throughput, latency and memory of a node beside ONNX Runtime alone, MLServer, KServe and LitServe.
+"""Throughput, latency and memory of a node beside ONNX Runtime alone, MLServer, KServe and
+LitServe.
 
     python -m benchmarks.performance.peers MODEL.onnx IMAGES [--mlserver PYTHON] [--kserve PYTHON] [--litserve PYTHON]
 
-MODEL.onnx takes float32 [1, 3, 224, 224] with ImageNet's normalisation, and returns 1,000 logits.  IMAGES is a folder of JPEG files.
-Each PYTHON is that of an environment with the server, onnxruntime and pillow.
-MLServer and KServe also need tritonclient[grpc], and LitServe python-multipart.
+MODEL.onnx takes float32 [1, 3, 224, 224] with ImageNet's normalisation, and returns 1,000 logits.
+IMAGES is a folder of JPEG files. Each PYTHON is that of an environment with the server, onnxruntime
+and pillow. MLServer and KServe also need tritonclient[grpc], and LitServe python-multipart.
 
-A request is the same in every row: the content of a file goes in, and the logits come back.  The application is a process of its own.
+A request is the same in every row: the content of a file goes in, and the logits come back. The
+application is a process of its own.
 
     onnxruntime    in the application's process, with one thread for each caller
-    socket         the limit for any server: a file on a bare socket, without protocol, checks, queue or deadline
+    socket         the limit for any server: a file on a bare socket, without protocol, checks,
+                   queue or deadline
     uvicorn        the limit for a server in Python with HTTP: the same with uvicorn
     drlctl         `drlctl.Client`, and the device of a site
     drlctl-http    the Open Inference Protocol with binary tensors, and the device of a site
@@ -17,8 +20,9 @@ A request is the same in every row: the content of a file goes in, and the logit
     mlserver, kserve   gRPC; they compute in threads, so that they use all cores
     litserve       HTTP, with a worker process for each core
 
-Throughput is that of two callers for each core, and latency the median of a single caller.  Each is divided by that of ONNX Runtime just
-before and after.  Rows take turns, and the others are stopped meanwhile.  Intervals are 95 % intervals of the mean over the rounds.
+Throughput is that of two callers for each core, and latency the median of a single caller. Each is
+divided by that of ONNX Runtime just before and after. Rows take turns, and the others are stopped
+meanwhile. Intervals are 95 % intervals of the mean over the rounds.
 """
 
 from __future__ import annotations
@@ -60,14 +64,25 @@ class Row:
     def __init__(self, name: str, python: str, port: int, model_dir: str, stack: ExitStack) -> None:
         self.name = name
         self._stack = stack
-        self._log = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115  # the stack closes it
-        self._servers = [self._start(*command) for command in _servers(name, python, port, model_dir)]
-        self._application = self._start(python, PROGRAMS, "ask", name, str(port), stdout=subprocess.PIPE)
+        # The stack closes it.
+        self._log = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        self._servers = [
+            self._start(*command) for command in _servers(name, python, port, model_dir)
+        ]
+        self._application = self._start(
+            python, PROGRAMS, "ask", name, str(port), stdout=subprocess.PIPE
+        )
         self.logits = np.array(self._read())
         self._signal(signal.SIGSTOP)
 
     def _start(self, *command: str, stdout: Any = None) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=stdout or self._log, stderr=self._log, process_group=0)
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=stdout or self._log,
+            stderr=self._log,
+            process_group=0,
+        )
         self._stack.enter_context(process)
         self._stack.callback(_signal_group, process, signal.SIGKILL)
         return process
@@ -87,7 +102,9 @@ class Row:
         """Requests per second of several callers, and the median seconds of one."""
         assert self._application.stdin is not None
         self._signal(signal.SIGCONT)
-        self._application.stdin.write(f"{2 * count_usable_cores()} {duration_s}\n1 {duration_s / 2}\n".encode())
+        self._application.stdin.write(
+            f"{2 * count_usable_cores()} {duration_s}\n1 {duration_s / 2}\n".encode()
+        )
         self._application.stdin.flush()
         several, one = self._read(), self._read()
         self._signal(signal.SIGSTOP)
@@ -96,9 +113,13 @@ class Row:
         return several["per_s"], one["median_s"]
 
     def memory_bytes(self) -> int:
-        """The memory (PSS) of the first server with its child processes; that of the application if there is none."""
+        """The memory (PSS) of the first server with its child processes; that of the application if
+        there is none.
+        """
         process = psutil.Process((self._servers or [self._application])[0].pid)
-        return sum(each.memory_full_info().pss for each in (process, *process.children(recursive=True)))
+        return sum(
+            each.memory_full_info().pss for each in (process, *process.children(recursive=True))
+        )
 
 
 def _signal_group(process: subprocess.Popen[bytes], number: int) -> None:
@@ -107,11 +128,15 @@ def _signal_group(process: subprocess.Popen[bytes], number: int) -> None:
 
 
 def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[str, ...]]:
-    """The commands of a row's servers, the one that computes first.  A row of drlctl is a new site."""
+    """The commands of a row's servers, the one that computes first.
+
+    A row of drlctl is a new site.
+    """
     if name == "onnxruntime":
         return []
     if name not in OWN_ROWS:
         return [(python, PROGRAMS, "serve", name, str(port))]
+
     here, other, controller = (f"tcp://127.0.0.1:{port + offset}" for offset in range(3))
     site = Path(os.environ["DRLCTL_MODELS"], ".sites", name)
     prepare_site(site, controller, "127.0.0.1:0")
@@ -121,16 +146,33 @@ def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[st
         machines = {"device": NodeOptions(listen=other, http=f"127.0.0.1:{port}")}
     if name == "drlctl-edge":
         machines = {"edge": NodeOptions(listen=other), **machines}
+
     for tier, options in machines.items():
         prepare_node(site, tier, tier, options, tier)
-    return [*((*DRLCTL, "join", "--folder", str(site / tier)) for tier in machines), (*DRLCTL, "serve", "--site", str(site))]
+    return [
+        *((*DRLCTL, "join", "--folder", str(site / tier)) for tier in machines),
+        (*DRLCTL, "serve", "--site", str(site)),
+    ]
 
 
 def add_model(model: Path, images: Path) -> str:
     """The folder of the model, with the preprocessing of the other rows."""
-    options = ("--unlabelled", str(images), "--variants", "fp32", "--fit", "stretch", "--name", "bench")
-    subprocess.run([*DRLCTL, "models", "add", str(model), *options], check=True, capture_output=True)
-    return json.loads(subprocess.check_output([*DRLCTL, "models", "show", "bench", "--json"]))["directory"]
+    options = (
+        "--unlabelled",
+        str(images),
+        "--variants",
+        "fp32",
+        "--fit",
+        "stretch",
+        "--name",
+        "bench",
+    )
+    subprocess.run(
+        [*DRLCTL, "models", "add", str(model), *options], check=True, capture_output=True
+    )
+    return json.loads(subprocess.check_output([*DRLCTL, "models", "show", "bench", "--json"]))[
+        "directory"
+    ]
 
 
 def with_interval(ratios: np.ndarray) -> str:
@@ -146,35 +188,58 @@ def compare(floor: Row, rows: list[Row], num_rounds: int, duration_s: float) -> 
             measured = row.measure(duration_s)
             floors.append(floor.measure(duration_s))
             ratios[index, turn] = measured / np.mean(floors[-2:], axis=0)
+
     per_s, median_s = np.median(floors, axis=0)
-    print(f"{describe_processor()}; ONNX Runtime alone: {per_s:.0f} requests/s on all cores, {median_s * 1e3:.1f} ms on one")
+    print(
+        f"{describe_processor()}; ONNX Runtime alone: {per_s:.0f} requests/s on all cores,"
+        f" {median_s * 1e3:.1f} ms on one"
+    )
     print(f"{'':<14}{'throughput':>22}{'latency':>22}{'memory MB':>11}")
     for row, own in zip(rows, ratios, strict=True):
-        print(f"{row.name:<14}{with_interval(own[:, 0]):>22}{with_interval(own[:, 1]):>22}{row.memory_bytes() / 1e6:>11.0f}")
+        print(
+            f"{row.name:<14}{with_interval(own[:, 0]):>22}{with_interval(own[:, 1]):>22}{row.memory_bytes() / 1e6:>11.0f}"
+        )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("model", type=Path)
     parser.add_argument("images", type=Path)
     for peer in PEERS:
         parser.add_argument(f"--{peer}", metavar="PYTHON")
-    parser.add_argument("--only", nargs="+", choices=OWN_ROWS, default=OWN_ROWS, help="rows of drlctl")
+
+    parser.add_argument(
+        "--only", nargs="+", choices=OWN_ROWS, default=OWN_ROWS, help="rows of drlctl"
+    )
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement of throughput")
+    parser.add_argument(
+        "--seconds", type=float, default=1.0, help="of each measurement of throughput"
+    )
     given = parser.parse_args()
     pythons = dict.fromkeys(("onnxruntime", "socket", "uvicorn", *given.only), sys.executable) | {
         peer: getattr(given, peer) for peer in PEERS
     }
     with ExitStack() as stack:
         os.environ["DRLCTL_MODELS"] = stack.enter_context(tempfile.TemporaryDirectory())
-        os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"), BENCH_MODEL=str(given.model), BENCH_IMAGES=str(given.images))
+        os.environ.update(
+            dict.fromkeys(THREAD_VARIABLES, "1"),
+            BENCH_MODEL=str(given.model),
+            BENCH_IMAGES=str(given.images),
+        )
         model_dir = add_model(given.model, given.images)
         chosen = [(name, python) for name, python in pythons.items() if python]
-        floor, *rows = (Row(name, python, FIRST_PORT + 3 * index, model_dir, stack) for index, (name, python) in enumerate(chosen))
+        floor, *rows = (
+            Row(name, python, FIRST_PORT + 3 * index, model_dir, stack)
+            for index, (name, python) in enumerate(chosen)
+        )
         for row in rows:
             if (difference := np.abs(row.logits - floor.logits).max()) > LARGEST_DIFFERENCE:
-                sys.exit(f"the logits of {row.name} differ from those of ONNX Runtime by {difference:.3g}")
+                sys.exit(
+                    f"the logits of {row.name} differ from those of ONNX Runtime by"
+                    f" {difference:.3g}"
+                )
         compare(floor, rows, given.rounds, given.seconds)
 
 

@@ -2,8 +2,8 @@
 
     python -m benchmarks.performance.sim_speed [NUM_ENVS] [SCENARIO]
 
-Decisions are recorded beforehand from the queue price, so that queues are as long as in training.  Rates are per second of processor time,
-best and median of several episodes.
+Decisions are recorded beforehand from the queue price, so that queues are as long as in training.
+Rates are per second of processor time, best and median of several episodes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ from drlctl.envs.simulation.event_driven.batch import EventSim
 NUM_EPISODES = 12
 FLEET = 64
 NUM_BY_EVENTS = 4
-"""Environments of the event-driven simulator.  It runs them one after another, so its rate does not depend on their number."""
+"""Environments of the event-driven simulator.
+
+It runs them one after another, so its rate does not depend on their number.
+"""
 
 
 def main(num_envs: int = 256, scenario_name: str = "congested") -> None:
@@ -39,7 +42,10 @@ def main(num_envs: int = 256, scenario_name: str = "congested") -> None:
     encoder = Encoder(sim.cost_model)
     started_s = time.process_time()
     sim.reset(range(num_envs))
-    print(f"{num_envs} environments, {len(sim.decisions)} candidates, {sim.num_requests} requests per episode")
+    print(
+        f"{num_envs} environments, {len(sim.decisions)} candidates, {sim.num_requests} requests per"
+        " episode"
+    )
     print(f"reset with new seeds: {time.process_time() - started_s:.2f} s")
     actions = recorded(sim)
 
@@ -50,14 +56,28 @@ def main(num_envs: int = 256, scenario_name: str = "congested") -> None:
     measure("simulator and pending costs", sim, actions, lambda step: sim.pending_cost)
     if scenario.job is None:
         fleet = replace(
-            scenario, topology=replace(scenario.topology, num_devices=FLEET), workload=replace(scenario.workload, num_requests=20)
+            scenario,
+            topology=replace(scenario.topology, num_devices=FLEET),
+            workload=replace(scenario.workload, num_requests=20),
         )
         many = VectorSim(fleet, profile, num_envs // 2)
-        measure(f"simulator, {FLEET} devices in each of {many.num_envs} environments", many, recorded(many), step_only, num_episodes=3)
+        measure(
+            f"simulator, {FLEET} devices in each of {many.num_envs} environments",
+            many,
+            recorded(many),
+            step_only,
+            num_episodes=3,
+        )
     few = actions[:, :NUM_BY_EVENTS]
     by_events = EventSim(scenario, profile, few.shape[1], decisions=sim.decisions)
     by_events.reset(range(few.shape[1]))
-    measure(f"event-driven simulator, {few.shape[1]} environments", by_events, few, step_only, num_episodes=3)
+    measure(
+        f"event-driven simulator, {few.shape[1]} environments",
+        by_events,
+        few,
+        step_only,
+        num_episodes=3,
+    )
 
 
 def recorded(sim: VectorSim) -> np.ndarray:
@@ -72,7 +92,11 @@ def recorded(sim: VectorSim) -> np.ndarray:
 
 
 def measure(
-    label: str, sim: VectorSim | EventSim, actions: np.ndarray, use: Callable[[SimStep], object], num_episodes: int = NUM_EPISODES
+    label: str,
+    sim: VectorSim | EventSim,
+    actions: np.ndarray,
+    use: Callable[[SimStep], object],
+    num_episodes: int = NUM_EPISODES,
 ) -> None:
     """Time episodes in which `use` is called after each step."""
     rates = []

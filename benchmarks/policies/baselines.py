@@ -2,10 +2,12 @@
 
     python -m benchmarks.policies.baselines [SCENARIO...]
 
-For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO.  Trainings that are there already are continued.
-Then all policies run the same episodes, with images of the test split.  Constants are tuned and networks are chosen on other episodes.
-The bandits learn from outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
-It prints Markdown, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule, OUT/regret and OUT/bandits.
+For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO. Trainings
+that are there already are continued. Then all policies run the same episodes, with images of the
+test split. Constants are tuned and networks are chosen on other episodes. The bandits learn from
+outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
+It prints Markdown, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule,
+OUT/regret and OUT/bandits.
 """
 
 from __future__ import annotations
@@ -42,11 +44,22 @@ RULE = "queue-price-tuned"
 BANDITS = ("linucb", "mu-linucb")
 
 
-def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[Summary, Summary, Summary]:
-    """Train and simulate in one scenario.  Returns the comparisons with RULE, with the bound, and of the bandits."""
+def compare(
+    name: str, num_trainings: int, seeds: range, out: Path, progress: Progress
+) -> tuple[Summary, Summary, Summary]:
+    """Train and simulate in one scenario.
+
+    Returns the comparisons with RULE, with the bound, and of the bandits.
+    """
     scenario, profile = resolve(name, None)
     scenario = add_queue_factors(scenario, profile)
-    trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
+    trained = train_seeds(
+        Training(scenario=scenario, profile=profile),
+        range(num_trainings),
+        out / scenario.name,
+        "",
+        progress,
+    )
     part = SimulatedPart(
         scenario=adapt_for_evaluation(scenario),
         profile=profile,
@@ -56,13 +69,26 @@ def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Pr
     )
     found = simulate_part(part, progress)
     found.results["best fixed in hindsight"] = best_in_hindsight(part, found)
-    bandits = simulate_part(msgspec.structs.replace(part, bundles={}, names=(RULE, *BANDITS)), progress)
-    return keep(part, found, RULE, out / "rule"), keep(part, found, CLAIRVOYANT, out / "regret"), keep(part, bandits, RULE, out / "bandits")
+    bandits = simulate_part(
+        msgspec.structs.replace(part, bundles={}, names=(RULE, *BANDITS)), progress
+    )
+    return (
+        keep(part, found, RULE, out / "rule"),
+        keep(part, found, CLAIRVOYANT, out / "regret"),
+        keep(part, bandits, RULE, out / "bandits"),
+    )
 
 
 def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> Summary:
     """Summarise a comparison in a new run folder."""
-    folder = create_run(root, part.scenario, command=sys.argv, seeds=part.seeds, learned=LEARNED, reference=reference)
+    folder = create_run(
+        root,
+        part.scenario,
+        command=sys.argv,
+        seeds=part.seeds,
+        learned=LEARNED,
+        reference=reference,
+    )
     summary = summarise(folder.load_info(), part.scenario, found.results, simulator=found.simulator)
     write_json(folder.summary, summary)
     write_report(folder, html=False)
@@ -70,22 +96,45 @@ def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> S
 
 
 def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
-    """The results of the fixed decision with the least expected cost on these very episodes, in the simulator of the `others`."""
-    held_out = HeldOut(part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0])
-    best = Static("fixed", held_out.cost_model.decisions[int(simulate_fixed_costs(held_out).mean(axis=1).argmin())])
+    """The results of the fixed decision with the least expected cost on these very episodes, in the
+    simulator of the `others`.
+    """
+    held_out = HeldOut(
+        part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0]
+    )
+    best = Static(
+        "fixed",
+        held_out.cost_model.decisions[int(simulate_fixed_costs(held_out).mean(axis=1).argmin())],
+    )
     event_driven = others.simulator == "event-driven"
-    return simulate(part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven).results["fixed"]
+    return simulate(
+        part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven
+    ).results["fixed"]
 
 
 def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str]) -> str:
-    """A row for each policy, in the order of the mean of their costs over the reference's, and a column for each scenario."""
+    """A row for each policy, in the order of the mean of their costs over the reference's, and a
+    column for each scenario.
+    """
     ratios: dict[str, list[float]] = {}
     for one in summaries:
         for name, policy in one.policies.items():
-            ratios.setdefault(name, []).append(policy.cost_mean / one.policies[str(one.reference)].cost_mean)
+            ratios.setdefault(name, []).append(
+                policy.cost_mean / one.policies[str(one.reference)].cost_mean
+            )
+
     rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
     names = sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name]))
-    rows += [[name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)] for name in names]
+    rows += [
+        [
+            name,
+            *(
+                cell(one.policies[name]) if name in one.policies else "not allowed"
+                for one in summaries
+            ),
+        ]
+        for name in names
+    ]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
@@ -101,7 +150,9 @@ def _percent(policy: PolicySummary) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("scenarios", nargs="*", default=SCENARIOS)
     parser.add_argument("--seeds", type=int, default=5, help="number of trainings in each scenario")
     parser.add_argument("--episodes", type=int, default=200)
@@ -109,13 +160,19 @@ def main() -> None:
     given = parser.parse_args()
     seeds = range(FIRST_SEED, FIRST_SEED + given.episodes)
     with ProgressLine() as progress:
-        comparisons = [compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios]
+        comparisons = [
+            compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios
+        ]
+
     to_rule, to_bound, bandits = zip(*comparisons, strict=True)
     print(f"SIMULATED: {given.episodes} episodes, {given.seeds} trainings, 95 % intervals")
     print(f"\nMean cost of a request\n\n{markdown(to_rule, _cost)}")
     print(f"\nCost compared with {RULE}, %\n\n{markdown(to_rule, _percent)}")
     print(f"\nRegret: cost above the clairvoyant bound, %\n\n{markdown(to_bound, _percent)}")
-    print(f"\nBandits compared with {RULE} in the event-driven simulator, %\n\n{markdown(bandits, _percent)}")
+    print(
+        f"\nBandits compared with {RULE} in the event-driven simulator, %\n\n"
+        f"{markdown(bandits, _percent)}"
+    )
 
 
 if __name__ == "__main__":

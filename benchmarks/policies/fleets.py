@@ -1,11 +1,12 @@
-"""Benchmark of rules and learned policies for many devices that share servers.  SIMULATED.
+"""Benchmark of rules and learned policies for many devices that share servers. SIMULATED.
 
     python -m benchmarks.policies.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4] [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
     python -m benchmarks.policies.fleets congested --table FILE MODEL        the same with a measured table, which has no codecs
     python -m benchmarks.policies.fleets --routings          compare the rules that choose a route, each with the pretrained policy
 
-There is a row for each combination.  In a fleet, the other devices take the place of the scenario's background load.  With --traces,
-which have lines with the direction `up`, rules are tuned and policies are trained on the first file, and all are judged on the second.
+There is a row for each combination. In a fleet, the other devices take the place of the scenario's
+background load. With --traces, which have lines with the direction `up`, rules are tuned and
+policies are trained on the first file, and all are judged on the second.
 """
 
 from __future__ import annotations
@@ -45,7 +46,12 @@ from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.transport.link_rates import TraceRate
 
-UNEQUAL = {"rack": EdgeGroup(cores=2), "desktop": EdgeGroup(), "box": EdgeGroup(time_factor=2.0), "board": EdgeGroup(time_factor=5.0)}
+UNEQUAL = {
+    "rack": EdgeGroup(cores=2),
+    "desktop": EdgeGroup(),
+    "box": EdgeGroup(time_factor=2.0),
+    "board": EdgeGroup(time_factor=5.0),
+}
 """Together they can do 3.7 times as much as the usual edge."""
 
 
@@ -62,9 +68,19 @@ def fleet(base: Scenario, num_devices: int, num_edges: int, load: float) -> Scen
     workload = base.workload
     return replace(
         base,
-        topology=replace(base.topology, num_devices=num_devices, edges=dict(list(UNEQUAL.items())[:num_edges]) if num_edges > 1 else {}),
-        workload=replace(workload, rate_per_s=load * workload.rate_per_s, burst_rate_per_s=load * workload.burst_rate_per_s),
-        background=base.background if num_devices == 1 else BackgroundConfig(variant=base.background.variant),
+        topology=replace(
+            base.topology,
+            num_devices=num_devices,
+            edges=dict(list(UNEQUAL.items())[:num_edges]) if num_edges > 1 else {},
+        ),
+        workload=replace(
+            workload,
+            rate_per_s=load * workload.rate_per_s,
+            burst_rate_per_s=load * workload.burst_rate_per_s,
+        ),
+        background=base.background
+        if num_devices == 1
+        else BackgroundConfig(variant=base.background.variant),
     )
 
 
@@ -75,14 +91,18 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
     return replace(scenario, topology=replace(scenario.topology, uplink=uplink))
 
 
-def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool) -> dict[str, Sequence[Policy]]:
+def policies_for(
+    scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool
+) -> dict[str, Sequence[Policy]]:
     """The reference first, which is the plain rule, tuned as in version 0.3.0."""
     decisions = build_action_set_costs(scenario, profile).decisions
     known = tune_plain_heuristic(scenario, profile, decisions)
     model = build_action_set_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
-        "with the extended rule": [QueuePrice(build_action_set_costs(extend_heuristic(known, profile, decisions), profile))],
+        "with the extended rule": [
+            QueuePrice(build_action_set_costs(extend_heuristic(known, profile, decisions), profile))
+        ],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "pretrained": [make_pretrained_policy(model)],
@@ -90,7 +110,10 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fi
     if num_trainings:
         with tempfile.TemporaryDirectory() as folder:
             trained = (
-                train(known, profile, out_dir=Path(folder) / str(seed), seed=seed, fine_tune=fine_tune) for seed in range(num_trainings)
+                train(
+                    known, profile, out_dir=Path(folder) / str(seed), seed=seed, fine_tune=fine_tune
+                )
+                for seed in range(num_trainings)
             )
             policies["learned"] = [BundlePolicy(each.bundle) for each in trained]
     return policies
@@ -104,15 +127,25 @@ def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[st
     began_at_s = time.process_time()
     if given.routings:
         policy = make_pretrained_policy(build_action_set_costs(scenario, profile))
-        routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
+        routed = {
+            rule: replace(judged, topology=replace(judged.topology, routing=rule))
+            for rule in reversed(ROUTINGS)
+        }
         results: Mapping[str, Results] = {
-            rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()
+            rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule]
+            for rule, each in routed.items()
         }
         extra = {}
     else:
-        policies = policies_for(on_traces(scenario, given.traces[0]), profile, given.trainings, fine_tune=given.fine_tune)
+        policies = policies_for(
+            on_traces(scenario, given.traces[0]),
+            profile,
+            given.trainings,
+            fine_tune=given.fine_tune,
+        )
         extra = {"preparing, s of a core": f"{time.process_time() - began_at_s:.0f}"}
         results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
+
     (name, reference), *others = results.items()
     cells = {"episodes": str(len(seeds)), name: f"{reference.mean('cost'):.3f}"}
     cells["its worst device"] = f"{find_worst_device_cost(reference) or reference.mean('cost'):.3f}"
@@ -120,28 +153,66 @@ def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[st
         found = compute_difference(arm, reference)
         cells[label] = f"{found.text} ({found.interval})" if found is not None else ""
         if arm.num_trainings > 1:
-            cells["its dearest training"] = f"{arm.average_by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
+            cells["its dearest training"] = (
+                f"{arm.average_by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
+            )
     return cells | extra
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("scenario", nargs="?", default="grocery")
     parser.add_argument("--devices", type=int, nargs="+", default=[16, 64])
-    parser.add_argument("--edges", type=int, nargs="+", choices=range(1, 5), help="unequal ones; by default 1, or 4 with --routings")
-    parser.add_argument("--loads", type=float, nargs="+", default=[1.0], help="factors on the rate of requests")
-    parser.add_argument("--episodes", type=int, help="by default 200 over the root of the number of devices")
-    parser.add_argument("--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does")
-    parser.add_argument("--fine-tune", action="store_true", help="start these trainings from the pretrained policy")
-    parser.add_argument("--routings", action="store_true", help="compare the rules for routes instead of the policies")
-    parser.add_argument("--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS"))
-    parser.add_argument("--table", nargs=2, metavar=("FILE", "MODEL"), help="a measured table in place of the scenario's profile")
+    parser.add_argument(
+        "--edges",
+        type=int,
+        nargs="+",
+        choices=range(1, 5),
+        help="unequal ones; by default 1, or 4 with --routings",
+    )
+    parser.add_argument(
+        "--loads", type=float, nargs="+", default=[1.0], help="factors on the rate of requests"
+    )
+    parser.add_argument(
+        "--episodes", type=int, help="by default 200 over the root of the number of devices"
+    )
+    parser.add_argument(
+        "--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does"
+    )
+    parser.add_argument(
+        "--fine-tune", action="store_true", help="start these trainings from the pretrained policy"
+    )
+    parser.add_argument(
+        "--routings",
+        action="store_true",
+        help="compare the rules for routes instead of the policies",
+    )
+    parser.add_argument(
+        "--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS")
+    )
+    parser.add_argument(
+        "--table",
+        nargs=2,
+        metavar=("FILE", "MODEL"),
+        help="a measured table in place of the scenario's profile",
+    )
     given = parser.parse_args()
-    base, profile = resolve(given.scenario, given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])))
-    for number, row in enumerate(itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)):
+    base, profile = resolve(
+        given.scenario,
+        given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])),
+    )
+    for number, row in enumerate(
+        itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)
+    ):
         cells = compare(ProfiledScenario(fleet(base, *row), profile), given)
         if not number:
-            print(f"| devices | edges | load | {' | '.join(cells)} |\n" + "|---" * (3 + len(cells)) + "|")
+            print(
+                f"| devices | edges | load | {' | '.join(cells)} |\n"
+                + "|---" * (3 + len(cells))
+                + "|"
+            )
         print(f"| {' | '.join((*(f'{value:g}' for value in row), *cells.values()))} |", flush=True)
 
 

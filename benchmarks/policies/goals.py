@@ -1,11 +1,12 @@
-"""Benchmark of goals: 24 cameras on measured links that worsen.  SIMULATED.
+"""Benchmark of goals: 24 cameras on measured links that worsen. SIMULATED.
 
     python -m benchmarks.policies.goals TRACES [--table CSV]
 
-TRACES is a folder of trace files.  Each camera plays whole traces: of the best third, then of the middle one, then of the worst.
-The goals are 99 % in time, within a fixed budget of traffic or energy.
-`possible` counts the cameras on which any of these policies, or any of 12 sets of fixed weights, meets the goals.
-`best weights` is the set that does so on most cameras, chosen in hindsight.
+TRACES is a folder of trace files. Each camera plays whole traces: of the best third, then of the
+middle one, then of the worst. The goals are 99 % in time, within a fixed budget of traffic or
+energy. `possible` counts the cameras on which any of these policies, or any of 12 sets of fixed
+weights, meets the goals. `best weights` is the set that does so on most cameras, chosen in
+hindsight.
 """
 
 from __future__ import annotations
@@ -53,11 +54,14 @@ OF_TABLE = (
 def load_scenarios(table: Path | None) -> dict[str, ProfiledScenario]:
     """The two shipped models, and that of a table, with the heartbeats of a site."""
     profiled_scenarios = {
-        name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")
+        name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None)
+        for name in ("congested", "grocery")
     }
     if table is not None:
         profile = build_table_profile(load_tables(table, ""))
-        profiled_scenarios[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile)
+        profiled_scenarios[profile.model] = resolve(
+            load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile
+        )
     return {name: ProfiledScenario(*profiled) for name, profiled in profiled_scenarios.items()}
 
 
@@ -78,12 +82,19 @@ def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: 
 def on_uplink(profiled: ProfiledScenario, rate: TraceRate) -> ProfiledScenario:
     topology = profiled.scenario.topology
     return ProfiledScenario(
-        replace(profiled.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), profiled.profile
+        replace(
+            profiled.scenario,
+            topology=replace(topology, uplink=replace(topology.uplink, rate=rate)),
+        ),
+        profiled.profile,
     )
 
 
 def hide_prices(policy: BatchPolicy) -> BatchPolicy:
-    """Make a policy blind to the prices of goals.  Its device still stops when a budget is used up."""
+    """Make a policy blind to the prices of goals.
+
+    Its device still stops when a budget is used up.
+    """
     choose = policy.choose
 
     def choose_blindly(raw: RawState) -> np.ndarray:
@@ -95,7 +106,9 @@ def hide_prices(policy: BatchPolicy) -> BatchPolicy:
 
 
 def find_meeting(run: GoalRun) -> np.ndarray:
-    return np.array([time.value >= time.limit and budget.value <= budget.limit for time, budget in run.devices])
+    return np.array(
+        [time.value >= time.limit and budget.value <= budget.limit for time, budget in run.devices]
+    )
 
 
 def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
@@ -103,47 +116,99 @@ def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
     period_s = NUM_REQUESTS / compute_mean_rate_per_s(short.workload)
 
     def run(goals: Goals, policy: BatchPolicy) -> GoalRun:
-        scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
+        scenario = replace(
+            short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS)
+        )
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
-    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_pretrained_policy(build_action_set_costs(short, profile)))
+    today = run(
+        replace(Goals(period_s=period_s), **{budget: 1e15}),
+        make_pretrained_policy(build_action_set_costs(short, profile)),
+    )
     limit = NUM_REQUESTS * BUDGETS[name][budget]
     goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(profiled, replace(short.topology.uplink.rate, from_start=False)).scenario
-    action_set = build_action_set_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
-    runs = {"pretrained": run(goals, make_pretrained_policy(action_set)), "tuned rule": run(goals, QueuePrice(action_set))}
-    runs["pretrained policy without prices"] = run(goals, hide_prices(make_pretrained_policy(action_set)))
+    action_set = build_action_set_costs(
+        add_queue_factors(replace(anywhere, goals=goals), profile), profile
+    )
+    runs = {
+        "pretrained": run(goals, make_pretrained_policy(action_set)),
+        "tuned rule": run(goals, QueuePrice(action_set)),
+    }
+    runs["pretrained policy without prices"] = run(
+        goals, hide_prices(make_pretrained_policy(action_set))
+    )
     fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
-        objective = replace(action_set.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
+        objective = replace(
+            action_set.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit}
+        )
         fixed.append(run(goals, hide_prices(QueuePrice(replace(action_set, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
-    print(f"| {name} | none | pretrained policy | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")
+    print(
+        f"| {name} | none | pretrained policy | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} |"
+        " | | | |"
+    )
     for policy, found in runs.items():
         used = [view.value / view.limit for _, view in found.devices]
-        missed = [time.state for (time, _), meets in zip(found.devices, find_meeting(found), strict=True) if not meets]
-        figures = f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} | {find_meeting(found).sum()} | {possible.sum()}"
-        print(f"| {name} | {budget} | {policy} | {figures} | {missed.count('violated')} |", flush=True)
+        missed = [
+            time.state
+            for (time, _), meets in zip(found.devices, find_meeting(found), strict=True)
+            if not meets
+        ]
+        figures = (
+            f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} |"
+            f" {find_meeting(found).sum()} | {possible.sum()}"
+        )
+        print(
+            f"| {name} | {budget} | {policy} | {figures} | {missed.count('violated')} |", flush=True
+        )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("traces", type=Path)
-    parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
+    parser.add_argument(
+        "--table", type=Path, help="a further model, as for `drlctl profile --from`"
+    )
     given = parser.parse_args()
     profiled_scenarios = load_scenarios(given.table)
     if unknown := profiled_scenarios.keys() - BUDGETS.keys():
-        parser.error(f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py")
+        parser.error(
+            f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py"
+        )
 
-    print("| scenario | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
+    print(
+        (
+            "| scenario | budget | policy | in time | ms | most used | meet | possible | say"
+            " violated |\n"
+        )
+        + "|---" * 9
+        + "|"
+    )
     with tempfile.TemporaryDirectory() as folder:
         for name, (scenario, profile) in profiled_scenarios.items():
-            rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))
+            rate = write_drives(
+                read_uplinks(given.traces),
+                NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload),
+                Path(folder, name),
+            )
             for budget in BUDGETS[name]:
-                compare(name, on_uplink(ProfiledScenario(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
+                compare(
+                    name,
+                    on_uplink(
+                        ProfiledScenario(
+                            override_settings(scenario, ["objective.error=20"]), profile
+                        ),
+                        rate,
+                    ),
+                    budget,
+                )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""A federated job in one process, with the nodes' trainers, compressors and aggregation, but without links."""
+"""A federated job in one process, with the nodes' trainers, compressors and aggregation, but
+without links.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +22,21 @@ class Federated:
         job, start = resolve_job(job)
         self._job = job
         self._clients = [
-            ClientTrainer(Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0), lambda *_: None)
+            ClientTrainer(
+                Prepare(job=job, role="client", node=f"device-{index}", client=index, slowdown=1.0),
+                lambda *_: None,
+            )
             for index in range(job.data.num_clients)
         ]
-        self._server = ServerTrainer(Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0, start=pack(start)))
+        self._server = ServerTrainer(
+            Prepare(job=job, role="root", node="cloud", client=-1, slowdown=1.0, start=pack(start))
+        )
         assert self._server.prepared.weights is not None
         self._weights: np.ndarray = self._server.prepared.weights
         self._num_rounds = 0
 
     def advance(self, tau: int, *, compare: bool) -> Aggregated:
-        """One more round.  `compare`: with the estimates for adaptive tau."""
+        """One more round. `compare`: with the estimates for adaptive tau."""
         self._num_rounds += 1
         done = self._round(self._num_rounds, tau, compare=compare)
         self._weights = done.weights
@@ -40,7 +47,14 @@ class Federated:
         return self._server.evaluate(Evaluate(weights=self._weights)).test_loss
 
     def _round(self, number: int, tau: int, *, compare: bool) -> Aggregated:
-        steps = LocalSteps(order=Round(round=number, tau=tau, compare=compare), weights=pack([self._weights]), sent_round=number - 1)
+        steps = LocalSteps(
+            order=Round(round=number, tau=tau, compare=compare),
+            weights=pack([self._weights]),
+            sent_round=number - 1,
+        )
         replies = [client.local_steps(steps) for client in self._clients]
-        updates = tuple(self._server.decode(Decode(contribution=done.contribution, payload=done.payload)).update for done in replies)
+        updates = tuple(
+            self._server.decode(Decode(contribution=done.contribution, payload=done.payload)).update
+            for done in replies
+        )
         return self._server.aggregate(Aggregate(weights=self._weights, updates=updates))

@@ -1,10 +1,14 @@
-"""PPO and DQN from random weights with default settings, against the tuned queue price in every shipped scenario.  SIMULATED.
+"""PPO and DQN from random weights with default settings, against the tuned queue price in every
+shipped scenario.
+
+SIMULATED.
 
     python -m benchmarks.policies.learning [SCENARIO...] [--seeds 5] [--ray ADDRESS]
 
-It prints a table, and draws the learning curves into OUT/curves.png.  Trainings that OUT has already are continued.
-The table's episodes have served neither to tune the heuristic nor to select a checkpoint.  Under goals, its costs include their prices.
-Beside a training job, it has the cost of the requests at the job's first tau; benchmarks.policies.tau compares the taus.
+It prints a table, and draws the learning curves into OUT/curves.png. Trainings that OUT has already
+are continued. The table's episodes have served neither to tune the heuristic nor to select a
+checkpoint. Under goals, its costs include their prices. Beside a training job, it has the cost of
+the requests at the job's first tau; benchmarks.policies.tau compares the taus.
 """
 
 from __future__ import annotations
@@ -36,34 +40,71 @@ NUM_COLUMNS = 3
 
 
 def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
-    """Train and plot in one scenario.  Returns a cell for each algorithm: the mean over the seeds, and the worst one."""
+    """Train and plot in one scenario.
+
+    Returns a cell for each algorithm: the mean over the seeds, and the worst one.
+    """
     scenario, profile = ensure_pair(load_scenario(name))
     decisions = build_action_set_costs(scenario, profile).decisions
-    episodes = HeldOut(fix_prices(scenario, profile), profile, decisions, given.episodes, first_seed=FIRST_EPISODE)
-    tuned = episodes.evaluate_policy(tune_queue_price(scenario, profile, episodes.cost_model), with_job=False).mean()
+    episodes = HeldOut(
+        fix_prices(scenario, profile), profile, decisions, given.episodes, first_seed=FIRST_EPISODE
+    )
+    tuned = episodes.evaluate_policy(
+        tune_queue_price(scenario, profile, episodes.cost_model), with_job=False
+    ).mean()
     cells = []
     for index, algo in enumerate(given.algos):
-        training = Training(scenario=scenario, profile=profile, algo=algo, timesteps=given.timesteps)
+        training = Training(
+            scenario=scenario, profile=profile, algo=algo, timesteps=given.timesteps
+        )
         with ProgressLine() as progress:
-            results = train_seeds(training, range(given.seeds), given.out / scenario.name / algo, given.ray, progress)
+            results = train_seeds(
+                training, range(given.seeds), given.out / scenario.name / algo, given.ray, progress
+            )
+
         percents = []
         for trained in results:
             path = Path(trained.bundle)
-            percents.append(100 * (episodes.evaluate_policy(BundlePolicy(load_bundle(path)), with_job=False).mean() / tuned - 1))
+            percents.append(
+                100
+                * (
+                    episodes.evaluate_policy(BundlePolicy(load_bundle(path)), with_job=False).mean()
+                    / tuned
+                    - 1
+                )
+            )
             curve = read_curve(path.parent / CURVE_NAME)
-            steps, costs = zip(*((point.timesteps / 1000, point.learned_cost) for point in curve), strict=True)
-            plot.plot(steps, costs, color=f"C{index}", alpha=0.7, label=None if trained.seed else algo.upper())
+            steps, costs = zip(
+                *((point.timesteps / 1000, point.learned_cost) for point in curve), strict=True
+            )
+            plot.plot(
+                steps,
+                costs,
+                color=f"C{index}",
+                alpha=0.7,
+                label=None if trained.seed else algo.upper(),
+            )
         cells.append(f"{np.mean(percents):+z.1f} ({max(percents):+z.1f})")
-    plot.axhline(curve[0].heuristic_cost, color="black", linestyle="--", label="queue price, not tuned")
+
+    plot.axhline(
+        curve[0].heuristic_cost, color="black", linestyle="--", label="queue price, not tuned"
+    )
     plot.set(title=scenario.name, xlabel="thousand steps", ylabel="cost per request")
     return cells
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("scenarios", nargs="*", default=SCENARIOS)
     parser.add_argument("--algos", nargs="+", choices=CONFIGS, default=list(CONFIGS))
-    parser.add_argument("--seeds", type=int, default=5, help="number of trainings of each algorithm in each scenario")
+    parser.add_argument(
+        "--seeds",
+        type=int,
+        default=5,
+        help="number of trainings of each algorithm in each scenario",
+    )
     parser.add_argument("--timesteps", type=int, help="[default: the scenario's]")
     parser.add_argument("--episodes", type=int, default=NUM_EPISODES)
     parser.add_argument("--ray", default="", help="address of a Ray cluster")

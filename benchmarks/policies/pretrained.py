@@ -1,4 +1,7 @@
-"""The pretrained policy against the queue price that was tuned for each of many generated scenarios.  SIMULATED.
+"""The pretrained policy against the queue price that was tuned for each of many generated
+scenarios.
+
+SIMULATED.
 
     python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 100] [--fine-tune 100000] [--ray ADDRESS]
 
@@ -48,17 +51,31 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
     extended = plain if is_slow else extend_heuristic(plain, profile, decisions)
     policies: dict[str, BatchPolicy] = {
         "pretrained": make_pretrained_policy(action_set),
-        "`queue-price-tuned`, with the extended rule": QueuePrice(build_cost_model(profile, extended, decisions)),
+        "`queue-price-tuned`, with the extended rule": QueuePrice(
+            build_cost_model(profile, extended, decisions)
+        ),
         "`queue-price`, untuned": QueuePrice(action_set),
         "`offload-unless-full`": OffloadUnlessFull(action_set),
     }
     if fine_tuning_steps:
         with tempfile.TemporaryDirectory() as folder:
-            trained = train(scenario, profile, decisions=decisions, timesteps=fine_tuning_steps, fine_tune=True, out_dir=Path(folder))
+            trained = train(
+                scenario,
+                profile,
+                decisions=decisions,
+                timesteps=fine_tuning_steps,
+                fine_tune=True,
+                out_dir=Path(folder),
+            )
         policies["fine-tuned"] = BundlePolicy(trained.bundle)
 
-    reference = episodes.evaluate_policy(QueuePrice(build_cost_model(profile, plain, decisions))).mean()
-    return {name: 100 * (episodes.evaluate_policy(policy).mean() / reference - 1) for name, policy in policies.items()}
+    reference = episodes.evaluate_policy(
+        QueuePrice(build_cost_model(profile, plain, decisions))
+    ).mean()
+    return {
+        name: 100 * (episodes.evaluate_policy(policy).mean() / reference - 1)
+        for name, policy in policies.items()
+    }
 
 
 def describe_mean(percents: np.ndarray) -> str:
@@ -67,30 +84,60 @@ def describe_mean(percents: np.ndarray) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks a third of the scenarios replay")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--traces",
+        type=Path,
+        help="folder of measured traces, whose uplinks a third of the scenarios replay",
+    )
     parser.add_argument("--scenarios", type=int, default=100)
-    parser.add_argument("--seed", type=int, default=50_000, help="of the first scenario; training uses those from 0 and from 1,000,000 on")
-    parser.add_argument("--fine-tune", type=int, default=0, metavar="STEPS", help="also fine-tune the policy with PPO in each scenario")
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=50_000,
+        help="of the first scenario; training uses those from 0 and from 1,000,000 on",
+    )
+    parser.add_argument(
+        "--fine-tune",
+        type=int,
+        default=0,
+        metavar="STEPS",
+        help="also fine-tune the policy with PPO in each scenario",
+    )
     parser.add_argument("--ray", default="", help="address of a Ray cluster")
     parser.add_argument("--out", type=Path, default=Path("runs/pretrained"))
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
-    measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
-    drawn = select_judged(draw_scenarios(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured))
+    measured = (
+        write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
+    )
+    drawn = select_judged(
+        draw_scenarios(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured)
+    )
     parts = [
-        Part(f"scenario {number}", (each.drawn, given.fine_tune)) for number, each in enumerate(itertools.islice(drawn, given.scenarios))
+        Part(f"scenario {number}", (each.drawn, given.fine_tune))
+        for number, each in enumerate(itertools.islice(drawn, given.scenarios))
     ]
     results = []
     for part, percents in spread(compare, parts, ray=given.ray):
         num_devices = part.argument[0].scenario.topology.num_devices
-        note(f"{part.name}, {num_devices} device(s): {np.round(list(percents.values()), 1).tolist()}")
+        note(
+            f"{part.name}, {num_devices} device(s): {np.round(list(percents.values()), 1).tolist()}"
+        )
         results.append(percents)
 
     rows = {name: np.array([percents[name] for percents in results]) for name in results[0]}
-    print("| cost against the tuned heuristic, % | mean | median | worst | scenarios within 3 % |\n|---|---|---|---|---|")
+    print(
+        "| cost against the tuned heuristic, % | mean | median | worst | scenarios within 3 % |\n"
+        "|---|---|---|---|---|"
+    )
     for name, row in rows.items():
-        print(f"| {name} | {describe_mean(row)} | {np.median(row):+z.1f} | {row.max():+.0f} | {(row <= 3).sum()} of {len(row)} |")
+        print(
+            f"| {name} | {describe_mean(row)} | {np.median(row):+z.1f} | {row.max():+.0f} |"
+            f" {(row <= 3).sum()} of {len(row)} |"
+        )
 
 
 if __name__ == "__main__":

@@ -1,10 +1,11 @@
-"""Unmodified PPO, DQN and A2C of Stable-Baselines3 on the benchmark's tasks.  SIMULATED.
+"""Unmodified PPO, DQN and A2C of Stable-Baselines3 on the benchmark's tasks. SIMULATED.
 
     python -m benchmarks.policies.tasks [TASK...] [--algos ppo dqn a2c] [--seeds 5] [--ray ADDRESS]
 
-It prints the table of docs/train/benchmark.md, and writes OUT/curves.png. OUT/curves.json has the cost of every test episode.
-An algorithm has the same hyperparameters in all tasks. Its score is that of its last checkpoint, so the test episodes select nothing.
-Ray's workers need this repository.
+It prints the table of docs/train/benchmark.md, and writes OUT/curves.png. OUT/curves.json has the
+cost of every test episode. An algorithm has the same hyperparameters in all tasks. Its score is
+that of its last checkpoint, so the test episodes select nothing. Ray's workers need this
+repository.
 """
 
 from __future__ import annotations
@@ -37,8 +38,25 @@ from drlctl.workflows.tasks import TaskBaselines, score_baselines
 NUM_ENVS = 64
 GAMMA = 0.9
 ALGORITHMS: dict[str, Callable[..., BaseAlgorithm]] = {
-    "ppo": partial(PPO, gamma=GAMMA, learning_rate=3e-3, n_steps=32, batch_size=512, n_epochs=4, gae_lambda=0.6, ent_coef=0.01),
-    "dqn": partial(DQN, gamma=GAMMA, learning_rate=1e-3, buffer_size=50_000, batch_size=256, train_freq=1, target_update_interval=4000),
+    "ppo": partial(
+        PPO,
+        gamma=GAMMA,
+        learning_rate=3e-3,
+        n_steps=32,
+        batch_size=512,
+        n_epochs=4,
+        gae_lambda=0.6,
+        ent_coef=0.01,
+    ),
+    "dqn": partial(
+        DQN,
+        gamma=GAMMA,
+        learning_rate=1e-3,
+        buffer_size=50_000,
+        batch_size=256,
+        train_freq=1,
+        target_update_interval=4000,
+    ),
     "a2c": partial(A2C, gamma=GAMMA),
 }
 """All other hyperparameters are the library's defaults."""
@@ -81,7 +99,9 @@ class ScoreCheckpoints(BaseCallback):
 
         score = drlctl.score_task(self._task_id, act)
         self.curve.append({"steps": self.num_timesteps, "costs": score.episode_costs.tolist()})
-        self._progress(f"{score.gap_percent:+.1f} %", min(1.0, self.num_timesteps / self._num_steps))
+        self._progress(
+            f"{score.gap_percent:+.1f} %", min(1.0, self.num_timesteps / self._num_steps)
+        )
 
 
 def train_agent(part: Part, progress: Progress) -> Curve:
@@ -92,18 +112,30 @@ def train_agent(part: Part, progress: Progress) -> Curve:
     checkpoints = ScoreCheckpoints(task_id, num_steps, progress)
 
     # Environment i gets the seed + i, so seeds that are far apart share no episode.
-    ALGORITHMS[algo]("MlpPolicy", env, seed=seed * NUM_ENVS, device="cpu").learn(num_steps, checkpoints)
+    ALGORITHMS[algo]("MlpPolicy", env, seed=seed * NUM_ENVS, device="cpu").learn(
+        num_steps, checkpoints
+    )
     return checkpoints.curve
 
 
 def run_trainings(given: argparse.Namespace) -> dict[str, dict[str, list[Curve]]]:
     """Task -> algorithm -> the curve of each seed."""
-    runs = [(task_id, algo, seed, given.steps) for task_id in given.tasks for algo in given.algos for seed in range(given.seeds)]
+    runs = [
+        (task_id, algo, seed, given.steps)
+        for task_id in given.tasks
+        for algo in given.algos
+        for seed in range(given.seeds)
+    ]
     parts = [Part("{}, {}, seed {}".format(*run), run) for run in runs]
     with ProgressLine() as progress:
-        finished = {part.argument: curve for part, curve in spread(train_agent, parts, ray=given.ray, progress=progress)}
+        finished = {
+            part.argument: curve
+            for part, curve in spread(train_agent, parts, ray=given.ray, progress=progress)
+        }
 
-    curves: dict[str, dict[str, list[Curve]]] = {task_id: defaultdict(list) for task_id in given.tasks}
+    curves: dict[str, dict[str, list[Curve]]] = {
+        task_id: defaultdict(list) for task_id in given.tasks
+    }
     for run in runs:
         task_id, algo, *_ = run
         curves[task_id][algo].append(finished[run])
@@ -115,8 +147,14 @@ def compute_gap_percent(costs: Any, baselines: TaskBaselines) -> float:
 
 
 def describe_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> str:
-    """The gap of costs [seeds, episodes], with a 95 % interval that covers both the episodes and the training seeds."""
-    saving = estimate_saving(list(costs_by_seed.mean(axis=0)[:, None]), list(baselines.reference[:, None]), [costs_by_seed.mean(axis=1)])
+    """The gap of costs [seeds, episodes], with a 95 % interval that covers both the episodes and
+    the training seeds.
+    """
+    saving = estimate_saving(
+        list(costs_by_seed.mean(axis=0)[:, None]),
+        list(baselines.reference[:, None]),
+        [costs_by_seed.mean(axis=1)],
+    )
     assert saving is not None, "the costs of tasks are positive"
     gap = -saving
     return f"{100 * gap.mean:+z.1f} ({100 * gap.low:+z.1f} to {100 * gap.high:+z.1f})"
@@ -132,11 +170,15 @@ def make_row(curves: dict[str, list[Curve]], baselines: TaskBaselines) -> dict[s
         f"untrained {first_algo.upper()}": f"{compute_gap_percent(untrained, baselines):+.0f}",
     }
     for algo, of_seeds in curves.items():
-        cells[algo.upper()] = describe_gap(np.array([curve[-1]["costs"] for curve in of_seeds]), baselines)
+        cells[algo.upper()] = describe_gap(
+            np.array([curve[-1]["costs"] for curve in of_seeds]), baselines
+        )
     return cells
 
 
-def draw_curves(curves: dict[str, dict[str, list[Curve]]], baselines: dict[str, TaskBaselines]) -> Figure:
+def draw_curves(
+    curves: dict[str, dict[str, list[Curve]]], baselines: dict[str, TaskBaselines]
+) -> Figure:
     """A plot for each task, with the mean of each algorithm, and the range of its seeds."""
     num_rows = len(curves) // NUM_COLUMNS + 1  # the legend takes a further place
     figure = Figure((3.6 * NUM_COLUMNS, 2.8 * num_rows), layout="constrained")
@@ -145,17 +187,42 @@ def draw_curves(curves: dict[str, dict[str, list[Curve]]], baselines: dict[str, 
         rivals = baselines[task_id]
         for algo, of_seeds in by_algo.items():
             thousands = [point["steps"] / 1000 for point in of_seeds[0]]
-            gaps = np.array([[compute_gap_percent(point["costs"], rivals) for point in curve] for curve in of_seeds])
+            gaps = np.array(
+                [
+                    [compute_gap_percent(point["costs"], rivals) for point in curve]
+                    for curve in of_seeds
+                ]
+            )
             (line,) = plot.plot(thousands, gaps.mean(axis=0), marker=".", label=algo.upper())
-            plot.fill_between(thousands, gaps.min(axis=0), gaps.max(axis=0), color=line.get_color(), alpha=0.15, linewidth=0)
+            plot.fill_between(
+                thousands,
+                gaps.min(axis=0),
+                gaps.max(axis=0),
+                color=line.get_color(),
+                alpha=0.15,
+                linewidth=0,
+            )
 
         plot.axhline(0, color="black", label="tuned heuristic")
-        plot.axhline(compute_gap_percent(rivals.greedy, rivals), color="grey", linestyle="--", label="greedy")
-        plot.axhline(compute_gap_percent(rivals.constant, rivals), color="grey", linestyle=":", label="best constant")
+        plot.axhline(
+            compute_gap_percent(rivals.greedy, rivals), color="grey", linestyle="--", label="greedy"
+        )
+        plot.axhline(
+            compute_gap_percent(rivals.constant, rivals),
+            color="grey",
+            linestyle=":",
+            label="best constant",
+        )
         plot.set_yscale("symlog", linthresh=10)
-        plot.set_yticks([0, 5, 10, 20, 50, 100, 200], labels=["0", "5", "10", "20", "50", "100", "200"])
+        plot.set_yticks(
+            [0, 5, 10, 20, 50, 100, 200], labels=["0", "5", "10", "20", "50", "100", "200"]
+        )
         plot.set_ylim(-3, 350)
-        plot.set(title=task_id.removeprefix("drlctl/"), xlabel="thousand steps", ylabel="cost above the heuristic's, %")
+        plot.set(
+            title=task_id.removeprefix("drlctl/"),
+            xlabel="thousand steps",
+            ylabel="cost above the heuristic's, %",
+        )
 
     legend = figure.add_subplot(num_rows, NUM_COLUMNS, len(curves) + 1)
     legend.axis("off")
@@ -164,10 +231,14 @@ def draw_curves(curves: dict[str, dict[str, list[Curve]]], baselines: dict[str, 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("tasks", nargs="*", default=list(TASKS), help=", ".join(TASKS))
     parser.add_argument("--algos", nargs="+", choices=ALGORITHMS, default=list(ALGORITHMS))
-    parser.add_argument("--seeds", type=int, default=5, help="number of trainings of each algorithm in each task")
+    parser.add_argument(
+        "--seeds", type=int, default=5, help="number of trainings of each algorithm in each task"
+    )
     parser.add_argument("--steps", type=int, default=200_000, help="of each training")
     parser.add_argument("--ray", default="", help="address of a Ray cluster")
     parser.add_argument("--out", type=Path, default=Path("runs/tasks"))
@@ -177,12 +248,17 @@ def main() -> None:
 
     given.out.mkdir(parents=True, exist_ok=True)
     curves = run_trainings(given)
-    (given.out / "curves.json").write_text(json.dumps({"version": SOFTWARE_VERSION, "curves": curves}))
+    (given.out / "curves.json").write_text(
+        json.dumps({"version": SOFTWARE_VERSION, "curves": curves})
+    )
     baselines = {task_id: score_baselines(task_id) for task_id in given.tasks}
     rows = {task_id: make_row(curves[task_id], baselines[task_id]) for task_id in given.tasks}
 
     headings = list(rows[given.tasks[0]])
-    print(f"Cost above the tuned heuristic's, %, after {given.steps:,} steps with {given.seeds} seeds (95 % interval)\n")
+    print(
+        f"Cost above the tuned heuristic's, %, after {given.steps:,} steps with {given.seeds} seeds"
+        " (95 % interval)\n"
+    )
     print(f"| task | {' | '.join(headings)} |\n|---|{'---|' * len(headings)}")
     for task_id, cells in rows.items():
         print(f"| `{task_id.removeprefix('drlctl/')}` | {' | '.join(cells.values())} |")

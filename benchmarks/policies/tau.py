@@ -1,20 +1,24 @@
-"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by tuned rules.  SIMULATED, except with --live.
+"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by tuned rules.
+
+SIMULATED, except with --live.
 
     python -m benchmarks.policies.tau                                  # the scenario rush-hours, with its modelled uplinks
     python -m benchmarks.policies.tau --traces KNOWN.jsonl NEW.jsonl   # measured uplinks: train and tune on the first file, test on the second
     python -m benchmarks.policies.tau --real 16                        # also with real training in place of the convergence model
     python -m benchmarks.policies.tau --live 1001                      # also the episode of this seed on live nodes
 
-The agent is trained as by `drlctl train`.  The tuned queue price decides the requests in all rows but one, so that the rows differ only
-in tau.  The cost of an episode is that of its requests, plus `objective.loss_drop` times the job's last loss.
-docs/evaluate/results.md has the results.
+The agent is trained as by `drlctl train`. The tuned queue price decides the requests in all rows
+but one, so that the rows differ only in tau. The cost of an episode is that of its requests, plus
+`objective.loss_drop` times the job's last loss. docs/evaluate/results.md has the results.
 
-Hindsight knows an episode's arrivals, links and end.  It divides the episode into NUM_WINDOWS equal times, and tries every tau in one
-window after the other.  That is a local search, so the very best schedule saves more.
+Hindsight knows an episode's arrivals, links and end. It divides the episode into NUM_WINDOWS equal
+times, and tries every tau in one window after the other. That is a local search, so the very best
+schedule saves more.
 
-Much of that saving is lucky timing.  To measure it, the requests of an episode also come at another pace, up to 5 % faster or slower.
-A forecast knows all that hindsight knows except the pace: its schedule is the best on average over FORECAST_PACES.  On these paces it still
-has some luck.  On OTHER_PACES it has none.
+Much of that saving is lucky timing. To measure it, the requests of an episode also come at another
+pace, up to 5 % faster or slower. A forecast knows all that hindsight knows except the pace: its
+schedule is the best on average over FORECAST_PACES. On these paces it still has some luck. On
+OTHER_PACES it has none.
 """
 
 from __future__ import annotations
@@ -83,12 +87,30 @@ class EpisodeCosts(NamedTuple):
 
 
 class Episodes:
-    """Simulated episodes that neither training nor tuning has seen.  Each runs `num_copies` times.  A cost is the mean over `paces`."""
+    """Simulated episodes that neither training nor tuning has seen.
 
-    def __init__(self, scenario: Scenario, profile: Profile, seeds: Indices, num_copies: int = 1, paces: Sequence[float] = (1.0,)) -> None:
+    Each runs `num_copies` times. A cost is the mean over `paces`.
+    """
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        profile: Profile,
+        seeds: Indices,
+        num_copies: int = 1,
+        paces: Sequence[float] = (1.0,),
+    ) -> None:
         self._seeds = np.repeat(seeds, num_copies)
         self._sims = [
-            VectorSim(at_pace(scenario, pace), profile, len(self._seeds), split=SPLIT, expected_error=True, pool_size=1) for pace in paces
+            VectorSim(
+                at_pace(scenario, pace),
+                profile,
+                len(self._seeds),
+                split=SPLIT,
+                expected_error=True,
+                pool_size=1,
+            )
+            for pace in paces
         ]
         self._worth = scenario.objective.loss_drop
 
@@ -103,9 +125,13 @@ class Episodes:
         raw = sim.reset(self._seeds, spec)
         if rule is not None:
             rule.reset(0)
+
         requests, loss = np.zeros(sim.num_envs), np.full(sim.num_envs, job.initial_loss)
         for _ in range(sim.num_requests):
-            step = sim.step(actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw)) if rule is not None else None)
+            step = sim.step(
+                actions[policy.choose(raw)],
+                job.find_rows(rule.choose_taus(raw)) if rule is not None else None,
+            )
             requests += step.job_reward - step.reward
             loss -= step.loss_drop
             raw = step.raw
@@ -113,14 +139,23 @@ class Episodes:
 
 
 def at_pace(scenario: Scenario, pace: float) -> Scenario:
-    """Its episodes have the same links and requests, but every request arrives at its time divided by `pace`."""
+    """Its episodes have the same links and requests, but every request arrives at its time divided
+    by `pace`.
+    """
     load = scenario.workload
-    rates = replace(load, rate_per_s=load.rate_per_s * pace, burst_rate_per_s=load.burst_rate_per_s * pace)
-    return replace(scenario, workload=replace(rates, calm_s=load.calm_s / pace, burst_s=load.burst_s / pace))
+    rates = replace(
+        load, rate_per_s=load.rate_per_s * pace, burst_rate_per_s=load.burst_rate_per_s * pace
+    )
+    return replace(
+        scenario, workload=replace(rates, calm_s=load.calm_s / pace, burst_s=load.burst_s / pace)
+    )
 
 
 class Schedule:
-    """A TauRule for known episodes.  `taus` [episodes, NUM_WINDOWS]; `windows` [requests, episodes]: in which each request arrives."""
+    """A TauRule for known episodes.
+
+    `taus` [episodes, NUM_WINDOWS]; `windows` [requests, episodes]: in which each request arrives.
+    """
 
     def __init__(self, taus: Indices, windows: Indices) -> None:
         self._taus = taus
@@ -137,22 +172,33 @@ class Schedule:
 def hindsight(
     scenario: Scenario, profile: Profile, fixed: Contender, seeds: Indices, paces: Sequence[float]
 ) -> tuple[Contender, Contender]:
-    """The best constant tau and the best schedule of each episode.  The first round has the best fixed tau, as with the other rules."""
+    """The best constant tau and the best schedule of each episode.
+
+    The first round has the best fixed tau, as with the other rules.
+    """
     assert scenario.job is not None
     choices = np.array(scenario.job.taus)
     num_episodes = len(seeds)
     copies = Episodes(scenario, profile, seeds, len(choices), paces)
-    arrival_s = np.array([draw_requests(scenario.workload, seed, 1).arrival_s for seed in seeds.tolist()]).T
+    arrival_s = np.array(
+        [draw_requests(scenario.workload, seed, 1).arrival_s for seed in seeds.tolist()]
+    ).T
     windows = np.minimum(NUM_WINDOWS * arrival_s / arrival_s[-1], NUM_WINDOWS - 1).astype(np.int64)
 
     def following(taus: Indices, windows: Indices) -> Contender:
-        return Contender(fixed.policy, TauControl(make_decided_tau(scenario.fit, fixed.tau.spec.tau), Schedule(taus, windows)))
+        return Contender(
+            fixed.policy,
+            TauControl(make_decided_tau(scenario.fit, fixed.tau.spec.tau), Schedule(taus, windows)),
+        )
 
     def improved(taus: Indices, changed: slice) -> Indices:
         tried = taus.repeat(len(choices), axis=0)
         tried[:, changed] = np.tile(choices, num_episodes)[:, None]
-        costs = copies.run(following(tried, windows.repeat(len(choices), axis=1))).total.reshape(num_episodes, -1)
-        costs += 1e-9 * (choices != taus[:, changed.start, None])  # a window in which no round begins keeps its tau
+        costs = copies.run(following(tried, windows.repeat(len(choices), axis=1))).total.reshape(
+            num_episodes, -1
+        )
+        # A window in which no round begins keeps its tau.
+        costs += 1e-9 * (choices != taus[:, changed.start, None])
         best: Indices = tried[np.arange(num_episodes) * len(choices) + costs.argmin(axis=1)]
         return best
 
@@ -163,7 +209,7 @@ def hindsight(
 
 
 class RealRuns:
-    """TrainingRuns with the nodes' trainers in place of a model.  Each run has other minibatches."""
+    """TrainingRuns with the nodes' trainers in place of a model. Each run has other minibatches."""
 
     def __init__(self, job: FitJob, num_runs: int, initial_loss: float) -> None:
         self._job = job
@@ -174,14 +220,22 @@ class RealRuns:
         results = []
         for run, tau in zip(runs.tolist(), taus.tolist(), strict=True):
             if run not in self._runs:
-                self._runs[run] = Federated(replace(self._job, local=replace(self._job.local, seed=1000 * (run + 1))))
+                self._runs[run] = Federated(
+                    replace(self._job, local=replace(self._job.local, seed=1000 * (run + 1)))
+                )
             results.append(self._runs[run].advance(tau, compare=compare))
             self.loss[run] = self._runs[run].test_loss()
-        return RoundResults(np.array([result.drift for result in results]), [result.surface for result in results])
+
+        return RoundResults(
+            np.array([result.drift for result in results]), [result.surface for result in results]
+        )
 
 
 def with_real_training(profile: Profile, job: FitJob) -> Profile:
-    """The profile with which the simulator trains the job's network.  Policies then see the real loss and drift."""
+    """The profile with which the simulator trains the job's network.
+
+    Policies then see the real loss and drift.
+    """
 
     class RealTraining(ConvergenceModel, frozen=True):
         def start(self, num_runs: int) -> TrainingRuns:
@@ -189,7 +243,9 @@ def with_real_training(profile: Profile, job: FitJob) -> Profile:
 
     assert profile.job is not None
     assert profile.job.loss_model is not None
-    return replace(profile, job=replace(profile.job, loss_model=RealTraining(**asdict(profile.job.loss_model))))
+    return replace(
+        profile, job=replace(profile.job, loss_model=RealTraining(**asdict(profile.job.loss_model)))
+    )
 
 
 class Savings:
@@ -201,19 +257,37 @@ class Savings:
         self._reference = episodes.run(fixed)
 
     def show(self, name: str, *contenders: Contender, note: str = "") -> np.ndarray:
-        """Returns the saving in each episode.  Several contenders are trainings of one policy, and the interval includes their spread."""
-        runs = [self._reference if each is self._fixed else self._episodes.run(each) for each in contenders]
+        """Returns the saving in each episode.
+
+        Several contenders are trainings of one policy, and the interval includes their spread.
+        """
+        runs = [
+            self._reference if each is self._fixed else self._episodes.run(each)
+            for each in contenders
+        ]
         total, requests, loss = np.array(runs).transpose(1, 0, 2)
         savings = self._reference.total - total
         of_episodes: np.ndarray = savings.mean(axis=0)
-        saves = estimate_mean(list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else [])
-        means = f"{total.shape[1]:>9}{total.mean():>8.0f}{requests.mean():>10.0f}{loss.mean():>11.3f}"
-        print(f"{name:<44}{means}{saves.mean:>8.1f}  {f'{saves.low:.1f} to {saves.high:.1f}':<16}{note}", flush=True)
+        saves = estimate_mean(
+            list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else []
+        )
+        means = (
+            f"{total.shape[1]:>9}{total.mean():>8.0f}{requests.mean():>10.0f}{loss.mean():>11.3f}"
+        )
+        print(
+            f"{name:<44}{means}{saves.mean:>8.1f}"
+            f"  {f'{saves.low:.1f} to {saves.high:.1f}':<16}{note}",
+            flush=True,
+        )
         return of_episodes
 
 
 def print_header(title: str) -> None:
-    print(f"\n{title:<44}{'episodes':>9}{'cost':>8}{'requests':>10}{'last loss':>11}{'saves':>8}  95 % interval", flush=True)
+    print(
+        f"\n{title:<44}{'episodes':>9}{'cost':>8}{'requests':>10}{'last loss':>11}{'saves':>8}  95"
+        " % interval",
+        flush=True,
+    )
 
 
 def learned(bundle: Bundle, scenario: Scenario) -> Contender:
@@ -238,23 +312,48 @@ def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds
     other = Savings(Episodes(scenario, profile, seeds, paces=OTHER_PACES), fixed)
     other.show("that schedule, at other paces", schedule)
     _, forecast = hindsight(scenario, profile, fixed, seeds, FORECAST_PACES)
-    most = Savings(Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show("best schedule of a forecast", forecast)
+    most = Savings(Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show(
+        "best schedule of a forecast", forecast
+    )
     least = other.show("that schedule, at other paces", forecast)
     for word, left in (("at least", most), ("at most", least)):
         luck = estimate_saving(list(left[:, None]), list(whole[:, None]))
         if luck is not None:
-            print(f"lucky timing is {word} {luck.mean:.0%} of the saving in hindsight ({luck.low:.0%} to {luck.high:.0%})", flush=True)
+            print(
+                f"lucky timing is {word} {luck.mean:.0%} of the saving in hindsight"
+                f" ({luck.low:.0%} to {luck.high:.0%})",
+                flush=True,
+            )
 
 
-def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]) -> None:
-    """Each episode on live nodes, and its cost in the simulator.  The queue price decides the requests."""
+def show_live(
+    scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]
+) -> None:
+    """Each episode on live nodes, and its cost in the simulator.
+
+    The queue price decides the requests.
+    """
     action_set = build_action_set_costs(scenario, profile)
     policy = QueuePrice(action_set)
-    columns = ("seed", "cost", "requests", "last loss", "rounds", "mean tau", "missed", "fallbacks", "simulated")
+    columns = (
+        "seed",
+        "cost",
+        "requests",
+        "last loss",
+        "rounds",
+        "mean tau",
+        "missed",
+        "fallbacks",
+        "simulated",
+    )
     print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
     with (
         stage_cost_model(action_set) as path,
-        closing(launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(path))) as system,
+        closing(
+            launch_live(
+                scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(path)
+            )
+        ) as system,
     ):
         for name, seed in schedule_turns(list(taus), seeds):
             tau = taus[name]
@@ -266,45 +365,98 @@ def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauContro
             total = requests + scenario.objective.loss_drop * job.final_loss
             missed = np.mean([OutcomeQuantities(outcome).miss for outcome in outcomes])
             fallbacks = np.mean([outcome.decided_by == "fallback" for outcome in outcomes])
-            simulated = Episodes(scenario, profile, np.array([seed])).run(Contender(policy, tau)).total[0]
+            simulated = (
+                Episodes(scenario, profile, np.array([seed])).run(Contender(policy, tau)).total[0]
+            )
             print(
-                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}{job.num_rounds:>10}"
-                f"{job.num_steps / max(job.num_rounds, 1):>10.1f}{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
+                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}{job.num_rounds:>10}{job.num_steps / max(job.num_rounds, 1):>10.1f}{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
                 flush=True,
             )
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("scenario", nargs="?", default="rush-hours")
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="change a key of the scenario")
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="change a key of the scenario",
+    )
     parser.add_argument("--profile", type=Path, help="default: any that fits, or a new one")
-    parser.add_argument("--traces", nargs=2, metavar=("KNOWN", "NEW"), help="files with measured uplinks")
+    parser.add_argument(
+        "--traces", nargs=2, metavar=("KNOWN", "NEW"), help="files with measured uplinks"
+    )
     parser.add_argument("--tech", default="", help="use only the traces with this `tech`")
-    parser.add_argument("--bundle", type=Path, action="append", default=[], help="a policy of `drlctl train`; may be repeated")
-    parser.add_argument("--trainings", type=int, default=1, help="number of policies to train if no bundle is given")
-    parser.add_argument("--out", type=Path, default=Path("runs/tau"), help="folder of these trainings")
+    parser.add_argument(
+        "--bundle",
+        type=Path,
+        action="append",
+        default=[],
+        help="a policy of `drlctl train`; may be repeated",
+    )
+    parser.add_argument(
+        "--trainings", type=int, default=1, help="number of policies to train if no bundle is given"
+    )
+    parser.add_argument(
+        "--out", type=Path, default=Path("runs/tau"), help="folder of these trainings"
+    )
     parser.add_argument("--episodes", type=int, default=512)
-    parser.add_argument("--hindsight", type=int, default=24, metavar="EPISODES", help="search so many of them in hindsight")
-    parser.add_argument("--real", type=int, default=0, metavar="EPISODES", help="repeat so many of them with real training")
-    parser.add_argument("--live", type=int, nargs="+", default=[], metavar="SEED", help="episodes of evaluation.num_requests on live nodes")
+    parser.add_argument(
+        "--hindsight",
+        type=int,
+        default=24,
+        metavar="EPISODES",
+        help="search so many of them in hindsight",
+    )
+    parser.add_argument(
+        "--real",
+        type=int,
+        default=0,
+        metavar="EPISODES",
+        help="repeat so many of them with real training",
+    )
+    parser.add_argument(
+        "--live",
+        type=int,
+        nargs="+",
+        default=[],
+        metavar="SEED",
+        help="episodes of evaluation.num_requests on live nodes",
+    )
     return parser.parse_args()
 
 
 def main() -> None:
     options = parse_options()
-    scenario, profile = ensure_pair(load_scenario(options.scenario, settings=options.set), path=options.profile)
-    known = add_queue_factors(on_traces(scenario, options.traces[0], options.tech) if options.traces else scenario, profile)
+    scenario, profile = ensure_pair(
+        load_scenario(options.scenario, settings=options.set), path=options.profile
+    )
+    known = add_queue_factors(
+        on_traces(scenario, options.traces[0], options.tech) if options.traces else scenario,
+        profile,
+    )
     new = on_traces(known, options.traces[1], options.tech) if options.traces else known
 
-    trained = (train(known, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle for seed in range(options.trainings))
-    agents = [learned(bundle, known) for bundle in [load_bundle(path) for path in options.bundle] or trained]
+    trained = (
+        train(known, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle
+        for seed in range(options.trainings)
+    )
+    agents = [
+        learned(bundle, known)
+        for bundle in [load_bundle(path) for path in options.bundle] or trained
+    ]
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
     ruled = partial(Contender, QueuePrice(build_action_set_costs(known, profile)))
     fixed = ruled(rules[FIXED])
 
-    def show_policies(title: str, profile: Profile, num_episodes: int, names: Sequence[str]) -> Savings:
+    def show_policies(
+        title: str, profile: Profile, num_episodes: int, names: Sequence[str]
+    ) -> Savings:
         print_header(title)
         table = Savings(Episodes(new, profile, FIRST_SEED + np.arange(num_episodes)), fixed)
         for name in names:
@@ -322,15 +474,25 @@ def main() -> None:
         assert known.job is not None
         taus = known.job.taus
         row = taus.index(fixed.tau.spec.tau)
-        for tau in taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]:  # on other traces, another fixed tau may be the best
+        # On other traces, another fixed tau may be the best.
+        for tau in taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]:
             table.show(f"fixed tau {tau}", ruled(TauControl(make_fixed_tau(known.fit, tau))))
     if options.hindsight:
         show_hindsight(new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))
     if options.real:
-        show_policies("tau, with real training", with_real_training(profile, new.fit), options.real, [FIXED, "threshold tau"])
-        show_policies("the same episodes with the model", profile, options.real, [FIXED, "threshold tau"])
+        show_policies(
+            "tau, with real training",
+            with_real_training(profile, new.fit),
+            options.real,
+            [FIXED, "threshold tau"],
+        )
+        show_policies(
+            "the same episodes with the model", profile, options.real, [FIXED, "threshold tau"]
+        )
     if options.live:
-        live = rules | {f"learned {number}": agent.tau for number, agent in enumerate(agents, start=1)}
+        live = rules | {
+            f"learned {number}": agent.tau for number, agent in enumerate(agents, start=1)
+        }
         show_live(adapt_for_evaluation(new), profile, live, options.live)
 
 

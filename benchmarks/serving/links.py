@@ -1,10 +1,14 @@
-"""Benchmark on links that the kernel shapes: who decides and at what cost, large images, idle traffic, restarts and floods.  Needs Linux.
+"""Benchmark on links that the kernel shapes: who decides and at what cost, large images, idle
+traffic, restarts and floods.
+
+Needs Linux.
 
     python -m benchmarks.serving.links WORK MODEL PHOTOS [EXPERIMENT...]
 
-Three hosts with keys (network.py) serve a model of images that was added with `drlctl models add`.  Only the speeds of the tiers are
-emulated.  The first run trains a policy for the site, at 20 Mbit/s and a round trip of 30 ms; WORK keeps it, and the logs.
-Unless a line says otherwise, the link is that one, and 4 photographs a second have a deadline of 750 ms.
+Three hosts with keys (network.py) serve a model of images that was added with `drlctl models add`.
+Only the speeds of the tiers are emulated. The first run trains a policy for the site, at 20 Mbit/s
+and a round trip of 30 ms; WORK keeps it, and the logs. Unless a line says otherwise, the link is
+that one, and 4 photographs a second have a deadline of 750 ms.
 """
 
 from __future__ import annotations
@@ -70,7 +74,7 @@ MAX_ATTEMPTS = 3
 
 
 class Experiments:
-    """The experiments on one site.  Each prints a line for each of its cases."""
+    """The experiments on one site. Each prints a line for each of its cases."""
 
     def __init__(self, site: Site, model_dir: Path, photos: Path, trace: Path | None) -> None:
         self._site = site
@@ -79,7 +83,12 @@ class Experiments:
         self._photos = [np.fromfile(path, np.uint8) for path in sorted(photos.rglob("*.jpg"))[:300]]
         self._model_dir = model_dir
         self._trace = trace
-        self._to_edge = Decision(model=manifest.model, variant="fp32", cuts=(0, manifest.num_stages), exit=len(manifest.exit_ends) - 1)
+        self._to_edge = Decision(
+            model=manifest.model,
+            variant="fp32",
+            cuts=(0, manifest.num_stages),
+            exit=len(manifest.exit_ends) - 1,
+        )
         self._ids = make_session_ids()
         self._bundle = site.work / "train" / "bundle"
 
@@ -95,17 +104,35 @@ class Experiments:
 
     # ------------------------------------------------------------ measuring
 
-    def _requests(self, seconds: float, per_s: float = 4.0, decision: Decision | None = None, deadline_s: float = 0.75) -> list[Outcome]:
+    def _requests(
+        self,
+        seconds: float,
+        per_s: float = 4.0,
+        decision: Decision | None = None,
+        deadline_s: float = 0.75,
+    ) -> list[Outcome]:
         rng = random.Random(1)
-        due_s = list(itertools.takewhile(lambda at_s: at_s < seconds, itertools.accumulate(iter(lambda: rng.expovariate(per_s), None))))
-        return self._send([(at_s, rng.choice(self._photos)) for at_s in due_s], decision, deadline_s)
+        due_s = list(
+            itertools.takewhile(
+                lambda at_s: at_s < seconds,
+                itertools.accumulate(iter(lambda: rng.expovariate(per_s), None)),
+            )
+        )
+        return self._send(
+            [(at_s, rng.choice(self._photos)) for at_s in due_s], decision, deadline_s
+        )
 
     def _send(
-        self, images: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float, policy: Decision | None = None
+        self,
+        images: Sequence[tuple[float, np.ndarray]],
+        decision: Decision | None,
+        deadline_s: float,
+        policy: Decision | None = None,
     ) -> list[Outcome]:
         """Send each image at its time, without waiting for responses.
 
-        `policy`: the response to the device's questions.  In contrast to a `decision`, the device may then hedge and try again.
+        `policy`: the response to the device's questions. In contrast to a `decision`, the device
+        may then hedge and try again.
         """
         outcomes: list[Outcome] = []
 
@@ -125,7 +152,13 @@ class Experiments:
                 while (left_s := began_s + at_s - time.monotonic()) > 0:
                     receive(left_s)
                 session.send(
-                    Submit(request_id=next(self._ids), model=self._manifest.model, deadline_s=deadline_s, decision=decision), image
+                    Submit(
+                        request_id=next(self._ids),
+                        model=self._manifest.model,
+                        deadline_s=deadline_s,
+                        decision=decision,
+                    ),
+                    image,
                 )
             while len(outcomes) < len(images):
                 assert receive(deadline_s + 2), "the device did not answer"
@@ -137,9 +170,16 @@ class Experiments:
         outcomes = self._requests(seconds, per_s)
         events = self._counters() - before
         by = Counter(one.decided_by for one in outcomes)
-        why = ", ".join(f"{events[name]} {name}" for name in ("drift", "decided_again", "overdue") if events[name])
+        why = ", ".join(
+            f"{events[name]} {name}"
+            for name in ("drift", "decided_again", "overdue")
+            if events[name]
+        )
         wait_ms = np.median([one.breakdown.decision_s for one in outcomes]) * 1e3
-        print(f"{label}: policy {by['policy']} of {len(outcomes)}{why and f' ({why})'}, decision {wait_ms:.2f} ms, {_ended(outcomes)}")
+        print(
+            f"{label}: policy {by['policy']} of {len(outcomes)}{why and f' ({why})'}, decision"
+            f" {wait_ms:.2f} ms, {_ended(outcomes)}"
+        )
 
     def _counters(self) -> Counter[str]:
         with self._site.client() as session:
@@ -178,7 +218,8 @@ class Experiments:
             socket.create_connection((self._network.ip(*PLACES["edge"]), SINK_PORT)) as upload,
             self._beside(lambda: upload.send(bytes(8192))),
         ):
-            upload.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0, 0, 0, 0, 0]))  # closing drops what is unsent
+            # Closing drops what is unsent.
+            upload.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes([1, 0, 0, 0, 0, 0, 0, 0]))
             yield
 
     # ------------------------------------------------------------ experiments
@@ -196,9 +237,11 @@ class Experiments:
         self._site.start_controller()
 
     def waiting(self) -> None:
-        """How much longer the client waits if the policy decides and not the client, over the policy's own time.
+        """How much longer the client waits if the policy decides and not the client, over the
+        policy's own time.
 
-        The two alternate, with one photograph and the same decision.  Times of computing and queueing are left out, because they vary more.
+        The two alternate, with one photograph and the same decision. Times of computing and
+        queueing are left out, because they vary more.
         """
         self._network.set_link(100, 0.002)
         ((usual, _),) = Counter(one.decision for one in self._requests(6)).most_common(1)
@@ -210,12 +253,20 @@ class Experiments:
                 outcome = session.infer(self._manifest.model, self._photos[0], 0.75, given)
                 parts = outcome.breakdown
                 if outcome.decision == usual and outcome.decided_by in rest_s:
-                    rest_s[outcome.decided_by].append(time.perf_counter() - began_s - sum(parts.compute_s + parts.queue_s + parts.codec_s))
+                    rest_s[outcome.decided_by].append(
+                        time.perf_counter()
+                        - began_s
+                        - sum(parts.compute_s + parts.queue_s + parts.codec_s)
+                    )
                     own_s += [parts.decision_s] if given is None else []
                 time.sleep(0.1)
+
         wait_ms = (np.median(rest_s["policy"]) - np.median(rest_s["client"])) * 1e3
         own_ms = np.median(own_s) * 1e3
-        print(f"{len(own_s)} decisions: the wait is {wait_ms:.2f} ms, {wait_ms / own_ms:.2f} times the policy's own {own_ms:.2f} ms")
+        print(
+            f"{len(own_s)} decisions: the wait is {wait_ms:.2f} ms, {wait_ms / own_ms:.2f} times"
+            f" the policy's own {own_ms:.2f} ms"
+        )
 
     def rough(self) -> None:
         """Loss, another upload, and the uplinks of three drives."""
@@ -225,19 +276,24 @@ class Experiments:
             self._network.set_link(5, buffer_s=buffer_s)
             with self._another_upload():
                 self._play(f"5 Mbit/s beside another upload, buffer {buffer_s} s", per_s=2)
+
         if self._trace is not None:
-            for number, drive in enumerate(drives.write_drives(self._trace, self._site.work), start=1):
+            for number, drive in enumerate(
+                drives.write_drives(self._trace, self._site.work), start=1
+            ):
                 with self._driving(drives.rates_of(drive, number)):
                     self._play(f"drive {number}", drives.DRIVE_S, per_s=2)
 
     def drives(self) -> None:
-        """The cost of five policies on three drives, with the scenario's bursts: live, and simulated with the same requests.
+        """The cost of five policies on three drives, with the scenario's bursts: live, and
+        simulated with the same requests.
 
         A drive during which the hypervisor took the processors away is played again.
         """
         if self._trace is None:
             print("needs --trace")
             return
+
         comparison = drives.DriveComparison(self._site.work, self._trace)
         examples = load_sample(self._model_dir, drives.SPLIT)
         for name, contender in comparison.contenders.items():
@@ -245,12 +301,14 @@ class Experiments:
                 self._use(contender.bundle, format_tuned(contender.rule) if contender.rule else "")
             everywhere = comparison.simulated_costs(contender, comparison.others, 100, 1000).mean()
             print(
-                f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on the other uplinks {everywhere:.3f}"
+                f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}:"
+                f" simulated on the other uplinks {everywhere:.3f}"
             )
             for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
                 images = [
-                    (at_s, examples.get_sent_inputs(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)
+                    (at_s, examples.get_sent_inputs(example)[0])
+                    for at_s, example in zip(requests.arrival_s, requests.example, strict=True)
                 ]
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
                 for _ in range(MAX_ATTEMPTS):
@@ -259,8 +317,12 @@ class Experiments:
                         outcomes = self._send(images, None, 0.75, contender.decision)
                     live = comparison.live_cost(outcomes)
                     steal = meter.fraction()
-                    costs = f"live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%})"
-                    print(f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}")
+                    costs = (
+                        f"live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%})"
+                    )
+                    print(
+                        f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}"
+                    )
                     if not is_disturbed(steal):
                         break
         self._use(load_bundle(self._bundle))
@@ -269,13 +331,20 @@ class Experiments:
         digest = self._site.release(bundle, rule)
         with self._site.client() as session:
             until_s = time.monotonic() + 60
-            while (policy := session.status().policy) is None or digest not in policy.digests.values():
-                assert time.monotonic() < until_s, f"the device did not take the bundle {digest[:12]} within 60 s"
+            while (
+                policy := session.status().policy
+            ) is None or digest not in policy.digests.values():
+                assert time.monotonic() < until_s, (
+                    f"the device did not take the bundle {digest[:12]} within 60 s"
+                )
                 time.sleep(0.1)
 
     @contextmanager
     def _driving(self, bytes_per_s: np.ndarray) -> Iterator[None]:
-        """Let the uplink follow a trace while the block runs.  The device has just used the link at the first rate."""
+        """Let the uplink follow a trace while the block runs.
+
+        The device has just used the link at the first rate.
+        """
         mbit = (bytes_per_s / 125_000 * FRAME_BYTES / PACKET_BYTES).tolist()
         self._network.set_link(max(mbit[0], 1))
         self._until_tiers(3)
@@ -295,7 +364,9 @@ class Experiments:
         self._network.set_link(20)
 
     def estimates(self) -> None:
-        """The time of a photograph on the uplink and of its response, by the device's estimates just before, over the measured time."""
+        """The time of a photograph on the uplink and of its response, by the device's estimates
+        just before, over the measured time.
+        """
         rng = random.Random(1)
         for mbit in (1, 5, 20, 50):
             self._network.set_link(mbit)
@@ -306,17 +377,30 @@ class Experiments:
                     link = session.status().links[0]
                     outcome = session.infer(self._manifest.model, photo, 3, self._to_edge)
                     rates.append(link.rate_bytes_per_s / 125_000)
-                    ratios.append((2 * link.delay_s + outcome.link_bytes[0] / link.rate_bytes_per_s) / outcome.breakdown.transfer_s[0])
+                    ratios.append(
+                        (2 * link.delay_s + outcome.link_bytes[0] / link.rate_bytes_per_s)
+                        / outcome.breakdown.transfer_s[0]
+                    )
                     time.sleep(rng.expovariate(5))
+
             near = np.mean(abs(np.log(ratios)) < np.log(1.5))
-            print(f"{mbit} Mbit/s: estimate {np.median(rates):.3g}; within a factor of 1.5: {near:.0%}, ratio {np.median(ratios):.2f}")
+            print(
+                f"{mbit} Mbit/s: estimate {np.median(rates):.3g}; within a factor of 1.5:"
+                f" {near:.0%}, ratio {np.median(ratios):.2f}"
+            )
 
     def large(self) -> None:
-        """Large files behind a deep buffer.  A JPEG reader ignores what follows the image."""
+        """Large files behind a deep buffer. A JPEG reader ignores what follows the image."""
         self._network.set_link(1, buffer_s=4)
         for size in (100_000, 300_000, 1_000_000, 4_000_000):
-            photo = np.concatenate([self._photos[0], np.zeros(size - len(self._photos[0]), np.uint8)])
-            outcomes = [one for _ in range(1 if size > 1e6 else 3) for one in self._send([(1.0, photo)], self._to_edge, 90)]
+            photo = np.concatenate(
+                [self._photos[0], np.zeros(size - len(self._photos[0]), np.uint8)]
+            )
+            outcomes = [
+                one
+                for _ in range(1 if size > 1e6 else 3)
+                for one in self._send([(1.0, photo)], self._to_edge, 90)
+            ]
             print(f"{size / 1e3:g} kB at 1 Mbit/s, buffer 4 s: {_ended(outcomes)}")
 
     def idle(self) -> None:
@@ -325,29 +409,40 @@ class Experiments:
         time.sleep(IDLE_S)
         before = np.array(psutil.net_io_counters(pernic=True)["far"][:4])
         time.sleep(COUNTED_S)
-        up, down, *packets = (np.array(psutil.net_io_counters(pernic=True)["far"][:4]) - before) / COUNTED_S
+        up, down, *packets = (
+            np.array(psutil.net_io_counters(pernic=True)["far"][:4]) - before
+        ) / COUNTED_S
         print(
-            f"idle: {up * 0.0864:.1f} MB up and {down * 0.0864:.1f} MB down a day with IP headers, {sum(packets) * 60:.0f} packets a minute"
+            f"idle: {up * 0.0864:.1f} MB up and {down * 0.0864:.1f} MB down a day with IP headers,"
+            f" {sum(packets) * 60:.0f} packets a minute"
         )
         for label in ("the edge is there", "the edge hangs"):
             (first,) = self._send([(0.0, self._photos[0])], None, 0.75)
             decision = f"{first.decision and first.decision.label()} by the {first.decided_by}"
             print(f"first request after a pause, {label}: {decision}, {_ended([first])}")
             time.sleep(IDLE_S if "there" in label else 0)
-            self._site.processes["edge"].send_signal(signal.SIGSTOP if "there" in label else signal.SIGCONT)
+            self._site.processes["edge"].send_signal(
+                signal.SIGSTOP if "there" in label else signal.SIGCONT
+            )
 
     def reconnect(self) -> None:
         """A satellite link, an outage, and another address."""
         self._network.set_link(5, 0.7)
         self._site.start_node("device")
-        print(f"round trip 700 ms: the edge is reached {self._until_tiers(3)}; {_ended(self._requests(10, 1, self._to_edge, 5))}")
+        print(
+            f"round trip 700 ms: the edge is reached {self._until_tiers(3)};"
+            f" {_ended(self._requests(10, 1, self._to_edge, 5))}"
+        )
         self._network.set_link(20, loss=1.0)
         self._requests(10, 2)
         self._network.set_link(20)
         print(f"after an outage of 10 s: the edge is reached {self._until_tiers(3)}")
         self._requests(5, 2)
         self._network.change_address()
-        print(f"another address: the edge is lost {self._until_tiers(1)}, and reached {self._until_tiers(3)}")
+        print(
+            f"another address: the edge is lost {self._until_tiers(1)}, and reached"
+            f" {self._until_tiers(3)}"
+        )
 
     def boot(self) -> None:
         """A device that has fetched its model and its policy starts again without a network."""
@@ -359,36 +454,67 @@ class Experiments:
         print(f"the network is back: the edge is reached {self._until_tiers(3)}")
 
     def flood(self) -> None:
-        """Another peer of the edge asks without a pause.  It has the lowest priority, because in the field it has its own processor."""
+        """Another peer of the edge asks without a pause.
+
+        It has the lowest priority, because in the field it has its own processor.
+        """
         for kind in ("status", "pings"):
             arguments = (self._site.keys("device"), self._site.address("edge"), kind)
-            flooder = self._network.spawn("edge", "nice", "-n", 19, sys.executable, "-c", FLOOD, *arguments)
+            flooder = self._network.spawn(
+                "edge", "nice", "-n", 19, sys.executable, "-c", FLOOD, *arguments
+            )
             outcomes = self._requests(12, decision=self._to_edge)
             print(f"a flood of {kind}: {_ended(outcomes)}")
             assert flooder.poll() is None
             flooder.kill()
 
 
-EXPERIMENTS = ("decisions", "waiting", "rough", "drives", "estimates", "large", "idle", "flood", "boot", "reconnect")
+EXPERIMENTS = (
+    "decisions",
+    "waiting",
+    "rough",
+    "drives",
+    "estimates",
+    "large",
+    "idle",
+    "flood",
+    "boot",
+    "reconnect",
+)
 
 
 def _ended(outcomes: Sequence[Outcome]) -> str:
-    statuses = ", ".join(f"{number} {status}" for status, number in Counter(one.status for one in outcomes).most_common())
+    statuses = ", ".join(
+        f"{number} {status}"
+        for status, number in Counter(one.status for one in outcomes).most_common()
+    )
     latencies_s = [one.latency_s for one in outcomes if one.status == "ok"]
     return statuses + (f", median {np.median(latencies_s) * 1e3:.0f} ms" if latencies_s else "")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("work", type=Path)
     parser.add_argument("model")
     parser.add_argument("photos", type=Path, help="folder with JPEG files")
-    parser.add_argument("experiments", nargs="*", default=EXPERIMENTS, help=f"of {', '.join(EXPERIMENTS)} [default: all, in 35 minutes]")
-    parser.add_argument("--trace", type=Path, help="measured rates, .jsonl.gz, for the experiments rough and drives")
-    parser.add_argument("--ipv6", action="store_true", help="a network without IPv4; not for the experiment rough")
+    parser.add_argument(
+        "experiments",
+        nargs="*",
+        default=EXPERIMENTS,
+        help=f"of {', '.join(EXPERIMENTS)} [default: all, in 35 minutes]",
+    )
+    parser.add_argument(
+        "--trace", type=Path, help="measured rates, .jsonl.gz, for the experiments rough and drives"
+    )
+    parser.add_argument(
+        "--ipv6", action="store_true", help="a network without IPv4; not for the experiment rough"
+    )
     given = parser.parse_args()
     if unknown := set(given.experiments) - set(EXPERIMENTS):
         parser.error(f"there is no experiment {', '.join(unknown)}")
+
     become_device()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     model_dir = ensure_model(given.model)

@@ -1,9 +1,12 @@
-"""Benchmark of goals on a joined site with kernel links.  The kernel counts the bytes.  It takes about ten minutes.
+"""Benchmark of goals on a joined site with kernel links.
+
+The kernel counts the bytes. It takes about ten minutes.
 
     python -m benchmarks.serving.live_goals CLASSIFIER.onnx IMAGES [--work FOLDER]
 
     quiet     a request every ten seconds, which the device answers itself
-    budget    four requests a second on a slow device, which is killed once and gets a release; two periods
+    budget    four requests a second on a slow device, which is killed once and gets a release; two
+              periods
     shift     an SLO that only degraded responses meet, and then noisy images
 
 The classifier needs ImageNet's preprocessing.
@@ -64,14 +67,29 @@ class Site:
         self.machines = machines
         self.run = DrlctlSystem("drlctl", machines).run
         files = sorted(folder.rglob("*.jpg"))
-        self.images = map(Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files))))
+        self.images = map(
+            Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files)))
+        )
         if "net" not in self.run("models", "list").split():
             print(self.run("models", "add", model, "--name", "net", "--unlabelled", folder))
+
         server = machines.start(
-            "first", sys.executable, "-m", "drlctl", "init", "net", "--address", machines.network.place("edge"), is_read=True
+            "first",
+            sys.executable,
+            "-m",
+            "drlctl",
+            "init",
+            "net",
+            "--address",
+            machines.network.place("edge"),
+            is_read=True,
         )
-        assert any(b"drlctl status" in line for line in server.stdout or ()), "the site did not start"
-        self.start_device(self.run("token", "new", "device").split("drlctl join ")[1].split()[0], "--name", DEVICE)
+        assert any(b"drlctl status" in line for line in server.stdout or ()), (
+            "the site did not start"
+        )
+        self.start_device(
+            self.run("token", "new", "device").split("drlctl join ")[1].split()[0], "--name", DEVICE
+        )
 
     def start_device(self, *arguments: str) -> None:
         self.machines.start(DEVICE, sys.executable, "-m", "drlctl", "join", *arguments)
@@ -91,29 +109,43 @@ class Site:
 
     def read_goals(self) -> str:
         """What `drlctl status` says of them on the server."""
-        printed = self.machines.start("first", sys.executable, "-m", "drlctl", "status", is_read=True).communicate()[0]
+        printed = self.machines.start(
+            "first", sys.executable, "-m", "drlctl", "status", is_read=True
+        ).communicate()[0]
         return printed.decode().partition("\n\n")[0]
 
 
 def measure_quiet(site: Site) -> None:
     site.release("workload.max_similarity=0")
     (began_at_s, before, _), *_, (ended_at_s, after, _) = site.play(160, 10)[4:]
-    print(f"quiet: {(after - before) / (ended_at_s - began_at_s) * 30 * 86_400 / 1e9:.2f} GB a month")
+    print(
+        f"quiet: {(after - before) / (ended_at_s - began_at_s) * 30 * 86_400 / 1e9:.2f} GB a month"
+    )
 
 
 def measure_budget(site: Site) -> None:
     site.release("workload.max_similarity=1", "topology.device.slowdown=5")
     free = site.play(15, 0.25)
     print(f"without a budget: {(free[-1][1] - free[0][1]) * PERIOD_S / 15e6:.2f} MB a period")
-    site.release(f"goals.traffic_bytes={BUDGET_BYTES}", f"goals.period_s={PERIOD_S}", "goals.in_time=0.98")
+    site.release(
+        f"goals.traffic_bytes={BUDGET_BYTES}", f"goals.period_s={PERIOD_S}", "goals.in_time=0.98"
+    )
     rows = site.play(0.6 * PERIOD_S, 0.25)
     print(f"the kernel has counted {(count_bytes() - rows[0][1]) / 1e6:.2f} MB;", site.read_goals())
     site.machines.stop(DEVICE)
     site.start_device()
     site.release("goals.in_time=")
     rows += site.play(1.4 * PERIOD_S, 0.25)
-    most = max(later[1] - first[1] for first, later in itertools.combinations(rows, 2) if later[0] - first[0] <= PERIOD_S)
-    print(f"budget: at most {most / BUDGET_BYTES:.0%} in any period; answered: {Counter(bool(row[2]) for row in rows)};", site.read_goals())
+    most = max(
+        later[1] - first[1]
+        for first, later in itertools.combinations(rows, 2)
+        if later[0] - first[0] <= PERIOD_S
+    )
+    print(
+        f"budget: at most {most / BUDGET_BYTES:.0%} in any period; answered:"
+        f" {Counter(bool(row[2]) for row in rows)};",
+        site.read_goals(),
+    )
     site.release("goals=", "topology.device.slowdown=")
 
 
@@ -129,6 +161,7 @@ def measure_shift(site: Site) -> None:
         if "withdrawn" in site.read_goals():
             print(f"shift: withdrawn within {number} requests")
             break
+
     site.play(30, 0.15)
     print("200 requests later:", site.read_goals())
 
@@ -137,17 +170,25 @@ PARTS = {"quiet": measure_quiet, "budget": measure_budget, "shift": measure_shif
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("model", type=Path)
     parser.add_argument("images", type=Path)
-    parser.add_argument("--work", type=Path, help="a new folder that keeps the machines' files and logs")
+    parser.add_argument(
+        "--work", type=Path, help="a new folder that keeps the machines' files and logs"
+    )
     parser.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS))
     given = parser.parse_args()
     become_device()
     with ExitStack() as stack:
         work = given.work or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         work.mkdir(exist_ok=True)
-        site = Site(Machines(stack, work.absolute(), probes_per_s=0.0), given.model.absolute(), given.images.absolute())
+        site = Site(
+            Machines(stack, work.absolute(), probes_per_s=0.0),
+            given.model.absolute(),
+            given.images.absolute(),
+        )
         for name in given.only:
             PARTS[name](site)
 

@@ -1,1 +1,3 @@
-"""The generator of the reference pages: `python -m docs.generate` writes docs/reference/ from the code."""
+"""The generator of the reference pages: `python -m docs.generate` writes docs/reference/ from the
+code.
+"""

@@ -1,6 +1,7 @@
 """`python -m docs.generate`: write the reference pages and the Grafana board.
 
-With DRLCTL_TABLES, the folder of the papers' tables, also the page with the outcomes of the replays.
+With DRLCTL_TABLES, the folder of the papers' tables, also the page with the outcomes of the
+replays.
 """
 
 from __future__ import annotations

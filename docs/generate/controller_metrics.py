@@ -19,14 +19,18 @@ def controller_metrics_page() -> str:
     """docs/reference/controller-metrics.md."""
     metrics = Metrics(lambda: True)
     metrics.set_policies({"": ""})
-    families = [family for family in metrics.registry.collect() if family.name.startswith("drlctl_")]
+    families = [
+        family for family in metrics.registry.collect() if family.name.startswith("drlctl_")
+    ]
     return page(
         "Controller metrics",
         TEXT,
         table(("metric", "type", "labels", "meaning"), map(_row, families)),
         "## Decisions by reason",
         REASONS_TEXT,
-        table(("reason", "meaning"), ((f"`{reason}`", meaning) for reason, meaning in REASONS.items())),
+        table(
+            ("reason", "meaning"), ((f"`{reason}`", meaning) for reason, meaning in REASONS.items())
+        ),
     )
 
 
@@ -42,4 +46,7 @@ def _labels(family: Metric) -> str:
         for label, value in sample.labels.items():
             if label != "le":  # the bounds of a histogram's buckets
                 values.setdefault(label, {})[value] = None
-    return "; ".join(f"`{label}`" + (f": {', '.join(fixed)}" if any(fixed) else "") for label, fixed in values.items())
+    return "; ".join(
+        f"`{label}`" + (f": {', '.join(fixed)}" if any(fixed) else "")
+        for label, fixed in values.items()
+    )

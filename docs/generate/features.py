@@ -31,9 +31,15 @@ def features_page() -> str:
 
 
 def _fields(fields: tuple[Field, ...], first: int = 0) -> str:
-    """A table of features.  `first` is the index of the first one."""
+    """A table of features. `first` is the index of the first one."""
     rows = (
-        (str(index), f"`{field.name}`", field.meaning, field.unit, f"{field.low:g} to {field.high:g}")
+        (
+            str(index),
+            f"`{field.name}`",
+            field.meaning,
+            field.unit,
+            f"{field.low:g} to {field.high:g}",
+        )
         for index, field in enumerate(fields, first)
     )
     return table(("index", "feature", "meaning", "unit", "range"), rows)

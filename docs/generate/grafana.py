@@ -26,7 +26,7 @@ def _rate(metric: str) -> str:
 
 
 def _named(value: str, only: str = "") -> str:
-    """The value with the name of its node.  `only`: selects nodes."""
+    """The value with the name of its node. `only`: selects nodes."""
     return f"{value} * on (job, instance) group_left (name) drlctl_node_info{only}"
 
 
@@ -49,24 +49,60 @@ PANELS = (
     Panel("Missed", "percentunit", {"": f"sum({MISSED}) / sum({COUNTED})"}, "stat"),
     Panel("p95 latency", "s", {"": _within(0.95, "drlctl_device_latency_seconds")}, "stat"),
     Panel("Requests by result", "reqps", {"{{result}}": f"sum by (result) ({_of_devices()})"}),
-    Panel("Latency", "s", {f"{share:.0%} within": _within(share, "drlctl_device_latency_seconds") for share in (0.5, 0.95, 0.99)}),
-    Panel("Computed on", "reqps", {"{{place}}": f"sum by (place) ({_rate('drlctl_device_decisions_total')})"}),
+    Panel(
+        "Latency",
+        "s",
+        {
+            f"{share:.0%} within": _within(share, "drlctl_device_latency_seconds")
+            for share in (0.5, 0.95, 0.99)
+        },
+    ),
+    Panel(
+        "Computed on",
+        "reqps",
+        {"{{place}}": f"sum by (place) ({_rate('drlctl_device_decisions_total')})"},
+    ),
     Panel(
         "Variant and exit",
         "reqps",
-        {"{{model}} {{variant}} exit {{exit}}": f"sum by (model, variant, exit) ({_rate('drlctl_device_decisions_total')})"},
+        {
+            "{{model}} {{variant}} exit {{exit}}": (
+                f"sum by (model, variant, exit) ({_rate('drlctl_device_decisions_total')})"
+            )
+        },
     ),
-    Panel("Decided by", "reqps", {"{{decided_by}}": f"sum by (decided_by) ({_rate('drlctl_device_decisions_total')})"}),
-    Panel("Decisions by reason", "reqps", {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"}),
+    Panel(
+        "Decided by",
+        "reqps",
+        {"{{decided_by}}": f"sum by (decided_by) ({_rate('drlctl_device_decisions_total')})"},
+    ),
+    Panel(
+        "Decisions by reason",
+        "reqps",
+        {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"},
+    ),
     Panel("Active policy", "short", {"{{model}} {{digest}}": "drlctl_policy_info"}),
-    Panel("Cost per request", "short", {"": f"sum({_rate('drlctl_request_cost_sum')}) / sum({_rate('drlctl_request_cost_count')})"}),
+    Panel(
+        "Cost per request",
+        "short",
+        {
+            "": (
+                f"sum({_rate('drlctl_request_cost_sum')}) /"
+                f" sum({_rate('drlctl_request_cost_count')})"
+            )
+        },
+    ),
     Panel("Drift: measured time over expected time", "short", {"{{part}}": "drlctl_drift_ratio"}),
     Panel("Backlog", "s", {"{{name}}": _named("drlctl_node_backlog_seconds")}),
     Panel("Queued requests", "short", {"{{name}}": _named("drlctl_node_waiting_requests")}),
-    Panel("Upstream bandwidth", "Bps", {"{{name}}": _named("drlctl_node_upstream_bytes_per_second")}),
+    Panel(
+        "Upstream bandwidth", "Bps", {"{{name}}": _named("drlctl_node_upstream_bytes_per_second")}
+    ),
     Panel("Upstream delay", "s", {"{{name}}": _named("drlctl_node_upstream_delay_seconds")}),
     Panel("Upstream reachable", "bool_yes_no", {"{{name}}": _named("drlctl_node_upstream_up")}),
-    Panel("Events", "cps", {"{{event}}": f"sum by (event) ({_rate('drlctl_node_events_total')}) > 0"}),
+    Panel(
+        "Events", "cps", {"{{event}}": f"sum by (event) ({_rate('drlctl_node_events_total')}) > 0"}
+    ),
     Panel("CPU time", "percentunit", {"{{instance}}": _rate("process_cpu_seconds_total")}),
     Panel("Memory", "bytes", {"{{instance}}": "process_resident_memory_bytes"}),
 )
@@ -81,6 +117,7 @@ def grafana_board() -> str:
         x += width
         if x == WIDTH:
             x, y = 0, y + height
+
     source = {"name": "source", "label": "Prometheus", "type": "datasource", "query": "prometheus"}
     board = {
         "title": "drlctl",
@@ -97,7 +134,12 @@ def grafana_board() -> str:
 
 def _panel(number: int, panel: Panel, place: dict[str, int]) -> dict[str, object]:
     targets = [
-        {"refId": chr(ord("A") + index), "datasource": SOURCE, "expr": query, "legendFormat": legend}
+        {
+            "refId": chr(ord("A") + index),
+            "datasource": SOURCE,
+            "expr": query,
+            "legendFormat": legend,
+        }
         for index, (legend, query) in enumerate(panel.queries.items())
     ]
     return {

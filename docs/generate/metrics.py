@@ -11,7 +11,9 @@ The cost of a request is the sum of these terms. Each is a quantity times its we
 Policies minimise the mean cost, and the reward of the environments is minus the cost. A failed request pays for a missed
 deadline and for a wrong prediction."""
 
-JOB_QUANTITIES = {"loss": "Minus the loss reduction of the training job that runs alongside inference."}
+JOB_QUANTITIES = {
+    "loss": "Minus the loss reduction of the training job that runs alongside inference."
+}
 """Term of the training job -> its quantity, which is a function and has no docstring."""
 
 METRICS_TEXT = """\
@@ -21,10 +23,14 @@ in the folder of a run has the metrics under their keys, in SI units. A latency 
 
 def metrics_page() -> str:
     """docs/reference/metrics.md."""
-    terms = [(name, getattr(Quantities, str(term.quantity)).__doc__, term.weight) for name, term in TERMS.items()]
+    terms = [
+        (name, getattr(Quantities, str(term.quantity)).__doc__, term.weight)
+        for name, term in TERMS.items()
+    ]
     terms += [(name, JOB_QUANTITIES[name], term.weight) for name, term in JOB_TERMS.items()]
     rows = (
-        (f"`{name}`", first_paragraph(quantity), f"`{weight}`", f"{getattr(Objective(), weight):g}") for name, quantity, weight in terms
+        (f"`{name}`", first_paragraph(quantity), f"`{weight}`", f"{getattr(Objective(), weight):g}")
+        for name, quantity, weight in terms
     )
     return page(
         "Metrics and cost",

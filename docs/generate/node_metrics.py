@@ -24,7 +24,12 @@ def node_metrics_page() -> str:
 
 
 def _row(metric: NodeMetric) -> tuple[str, ...]:
-    return f"`{metric.name}`", metric.kind, "; ".join(map(_label, metric.labels.items())), f"{metric.meaning}."
+    return (
+        f"`{metric.name}`",
+        metric.kind,
+        "; ".join(map(_label, metric.labels.items())),
+        f"{metric.meaning}.",
+    )
 
 
 def _label(label: tuple[str, tuple[str, ...]]) -> str:

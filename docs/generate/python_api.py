@@ -51,7 +51,8 @@ with drlctl.up("classifier.onnx", settings=["workload.deadline_s=300ms"]) as cli
     ),
     Section(
         "Train and compare",
-        "These functions mirror the commands. A scenario is the name of a built-in one, the path of a TOML file, or a `Scenario`.",
+        "These functions mirror the commands. A scenario is the name of a built-in one, the path"
+        " of a TOML file, or a `Scenario`.",
         """\
 import drlctl
 
@@ -73,10 +74,12 @@ print(summary.policies["cloud-only"].difference.phrase)
     ),
     Section(
         "Environments",
-        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v1` is a simulator. `drlctl/OffloadLive-v1` starts the"
-        " nodes of the scenario as processes and sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
-        " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to `make_sim_vec`."
-        " It also registers [the benchmark's tasks](../train/benchmark.md), whose arguments go to `make_task`.",
+        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v1` is a"
+        " simulator. `drlctl/OffloadLive-v1` starts the nodes of the scenario as processes and"
+        " sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
+        " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to"
+        " `make_sim_vec`. It also registers [the benchmark's tasks](../train/benchmark.md), whose"
+        " arguments go to `make_task`.",
         """\
 import drlctl
 import gymnasium
@@ -117,11 +120,19 @@ with drlctl.Client() as client:
 
 [Python client](../deploy/python-client.md) lists all inputs and errors.""",
         "",
-        (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.InferenceResponse),
+        (
+            drlctl.Client,
+            drlctl.Client.infer,
+            drlctl.Client.infer_batch,
+            RequestOptions,
+            drlctl.AsyncClient,
+            drlctl.InferenceResponse,
+        ),
     ),
     Section(
         "ONNX Runtime",
-        "[One changed line](../deploy/python-client.md#offload-an-onnx-runtime-application) offloads an ONNX Runtime application.",
+        "[One changed line](../deploy/python-client.md#offload-an-onnx-runtime-application)"
+        " offloads an ONNX Runtime application.",
         "",
         (drlctl.InferenceSession, drlctl.patch_onnxruntime),
     ),
@@ -140,7 +151,8 @@ agent.learn(total_timesteps=256)
     ),
     Section(
         "Policies",
-        "A policy is any object with `decide`. `drlctl evaluate --policy module:Class` runs your own, and so do these functions.",
+        "A policy is any object with `decide`. `drlctl evaluate --policy module:Class` runs your"
+        " own, and so do these functions.",
         """\
 import drlctl
 
@@ -155,13 +167,22 @@ class First:
 
 print(drlctl.simulate("calm", First)[0].latency_s)
 """,
-        (drlctl.Policy, drlctl.Observation, drlctl.Decision, drlctl.NoDecision, drlctl.CostModel, drlctl.Predictor, drlctl.Encoder),
+        (
+            drlctl.Policy,
+            drlctl.Observation,
+            drlctl.Decision,
+            drlctl.NoDecision,
+            drlctl.CostModel,
+            drlctl.Predictor,
+            drlctl.Encoder,
+        ),
     ),
     Section(
         "Results and errors",
-        "A `Record` is a request of an evaluation, and an `Outcome` is what the device reports of a request. `policies` of a summary maps"
-        " names to `PolicySummary`, which also has [the metrics](metrics.md) as fields. `drlctl.Scenario` has the keys of"
-        " [scenario files](scenario.md) as fields.",
+        "A `Record` is a request of an evaluation, and an `Outcome` is what the device reports of"
+        " a request. `policies` of a summary maps names to `PolicySummary`, which also has [the"
+        " metrics](metrics.md) as fields. `drlctl.Scenario` has the keys of [scenario"
+        " files](scenario.md) as fields.",
         "",
         (
             PolicySummary,
@@ -194,14 +215,31 @@ def _describe(member: type | Callable[..., Any]) -> Iterator[str]:
     name = f"drlctl.{name}" if name.partition(".")[0] in drlctl.__all__ else name
     yield f"### `{name}`"
     called = vars(member).get("__init__") if isinstance(member, type) else member
-    if isinstance(called, FunctionType) and inspect.signature(called).parameters and not getattr(member, "_is_protocol", False):
+    if (
+        isinstance(called, FunctionType)
+        and inspect.signature(called).parameters
+        and not getattr(member, "_is_protocol", False)
+    ):
         yield f"```python\n{_signature(called, name)}\n```"
+
     yield inspect.cleandoc(member.__doc__ or "")
     if isinstance(member, type):
         inherited = {name for base in member.__mro__[1:] for name in vars(base)}
-        own = [(name, value) for name, value in vars(member).items() if not name.startswith("_") and name not in inherited]
-        rows = [(f"`{field}`", meaning) for field, meaning in field_docstrings(member).items()] if issubclass(member, Struct | dict) else []
-        rows += [(f"`{name}`", first_paragraph(value.__doc__)) for name, value in own if isinstance(value, FunctionType | property)]
+        own = [
+            (name, value)
+            for name, value in vars(member).items()
+            if not name.startswith("_") and name not in inherited
+        ]
+        rows = (
+            [(f"`{field}`", meaning) for field, meaning in field_docstrings(member).items()]
+            if issubclass(member, Struct | dict)
+            else []
+        )
+        rows += [
+            (f"`{name}`", first_paragraph(value.__doc__))
+            for name, value in own
+            if isinstance(value, FunctionType | property)
+        ]
         yield from [table(("member", "meaning"), rows)] if rows else []
 
 

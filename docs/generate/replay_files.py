@@ -10,7 +10,15 @@ import msgspec
 from benchmarks.policies.replay.measures import MEASURES
 from benchmarks.policies.replay.play import play
 from benchmarks.policies.replay.report import grid, verdicts
-from benchmarks.policies.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
+from benchmarks.policies.replay.settings import (
+    Column,
+    DecisionConfig,
+    Experiment,
+    Replay,
+    RowConfig,
+    load_replay,
+    shipped_replays,
+)
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.profiling.tables.config import TableConfig
@@ -40,28 +48,46 @@ def replay_files_page() -> str:
     parts = [INTRODUCTION]
     for title, kind in TABLES.items():
         meanings = field_docstrings(kind)
-        rows = [(f"`{field.encode_name}`", meanings.get(field.name, ""), _default(field)) for field in msgspec.structs.fields(kind)]
+        rows = [
+            (f"`{field.encode_name}`", meanings.get(field.name, ""), _default(field))
+            for field in msgspec.structs.fields(kind)
+        ]
         parts += [
             f"## {title}",
             COLUMN_NOTE if kind is Column else first_paragraph(kind.__doc__),
             table(("key", "meaning", "default"), rows),
         ]
-    measures = [(f"`{name}`", measure.title, "more" if measure.more_is_better else "less") for name, measure in MEASURES.items()]
-    return page("Replay files", *parts, "## Measures", "For `compare` and `published`.", table(("name", "meaning", "better"), measures))
+
+    measures = [
+        (f"`{name}`", measure.title, "more" if measure.more_is_better else "less")
+        for name, measure in MEASURES.items()
+    ]
+    return page(
+        "Replay files",
+        *parts,
+        "## Measures",
+        "For `compare` and `published`.",
+        table(("name", "meaning", "better"), measures),
+    )
 
 
 def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
         return "required"
-    value = field.default_factory() if field.default is msgspec.NODEFAULT and callable(field.default_factory) else field.default
+    value = (
+        field.default_factory()
+        if field.default is msgspec.NODEFAULT and callable(field.default_factory)
+        else field.default
+    )
     return f"`{msgspec.json.encode(value).decode()}`" if value else ""
 
 
 def replays_page(tables: Path) -> str:
     """docs/reference/replays.md, computed from the tables in a folder."""
     introduction = (
-        "Experiments of papers, played in the simulator from the papers' own measurements. Published figures stand beside the simulated"
-        " ones. [Replay a paper](../evaluate/replay-a-paper.md) explains how to add one."
+        "Experiments of papers, played in the simulator from the papers' own measurements."
+        " Published figures stand beside the simulated ones. [Replay a"
+        " paper](../evaluate/replay-a-paper.md) explains how to add one."
     )
     outcomes, parts = list[str](), list[str]()
     for name in shipped_replays():

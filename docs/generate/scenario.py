@@ -48,7 +48,7 @@ UNITS = {
     "bytes": "bytes",
     "s": "s",
 }
-"""End of a key -> unit.  The first that fits counts."""
+"""End of a key -> unit. The first that fits counts."""
 
 
 class Table(NamedTuple):
@@ -66,7 +66,11 @@ class Table(NamedTuple):
     def title(self) -> str:
         """Its heading."""
         name = f"`[[{self.path}]]`" if self.in_array else f"`[{self.path}]`"
-        return name if self.kind.tag is None else f"{name} with `{self.kind.tag_field} = {_toml(self.kind.tag)}`"
+        return (
+            name
+            if self.kind.tag is None
+            else f"{name} with `{self.kind.tag_field} = {_toml(self.kind.tag)}`"
+        )
 
     @property
     def link(self) -> str:
@@ -103,12 +107,18 @@ def scenario_tables() -> dict[type, Table]:
         if kind.cls in found:
             found[kind.cls].also.append(path)
             return
+
         found[kind.cls] = Table(path, meaning, kind, [], in_array)
         meanings = field_docstrings(kind.cls)
         for field in _written(kind):
             for member, is_item in _structs(field.type):
                 named = ".NAME" if isinstance(field.type, inspect.DictType) else ""
-                visit(f"{path}.{field.encode_name}{named}".lstrip("."), meanings.get(field.name, ""), member, is_item)
+                visit(
+                    f"{path}.{field.encode_name}{named}".lstrip("."),
+                    meanings.get(field.name, ""),
+                    member,
+                    is_item,
+                )
 
     scenario = inspect.type_info(Scenario)
     assert isinstance(scenario, inspect.StructType)
@@ -120,20 +130,34 @@ def keys_of(found: Table) -> Iterator[Key]:
     """The keys of a table, in the order of the struct's fields."""
     meanings = field_docstrings(found.kind.cls)
     if found.kind.tag is not None:
-        yield Key(str(found.kind.tag_field), "Kind of the rate.", "", "required", f"`{_toml(found.kind.tag)}`")
+        yield Key(
+            str(found.kind.tag_field),
+            "Kind of the rate.",
+            "",
+            "required",
+            f"`{_toml(found.kind.tag)}`",
+        )
+
     for field in _written(found.kind):
         names = NAMES.get((found.kind.cls, field.name))
         yield Key(
             name=field.encode_name,
             meaning=meanings.get(field.name, ""),
-            unit=next((unit for end, unit in UNITS.items() if re.search(f"(^|_){end}$", field.encode_name)), ""),
+            unit=next(
+                (
+                    unit
+                    for end, unit in UNITS.items()
+                    if re.search(f"(^|_){end}$", field.encode_name)
+                ),
+                "",
+            ),
             default=_default(field),
             allowed=_codes(names) if names else _allowed(field.type),
         )
 
 
 def _written(kind: inspect.StructType) -> list[inspect.Field]:
-    """The fields that users write.  drlctl fills in the others."""
+    """The fields that users write. drlctl fills in the others."""
     return [field for field in kind.fields if (kind.cls, field.name) != (FitJob, "facts")]
 
 
@@ -147,6 +171,7 @@ def _section(found: Table) -> list[str]:
         verb = "has" if len(found.also) == 1 else "have"
         *others, last = (f"`[{path}]`" for path in found.also)
         parts.append(f"{', '.join(others)}{' and ' * bool(others)}{last} {verb} the same keys.")
+
     rows = [(f"`{key.name}`", *key[1:]) for key in keys_of(found)]
     return [*parts, table(("key", "meaning", "unit", "default", "allowed"), rows)]
 
@@ -185,7 +210,9 @@ def _allowed(kind: inspect.Type) -> str:
         case inspect.Metadata():
             return "path" if kind.extra == {"file": "path"} else _allowed(kind.type)
         case inspect.UnionType(types=types):
-            choices = dict.fromkeys(_allowed(member) for member in types if not isinstance(member, inspect.NoneType))
+            choices = dict.fromkeys(
+                _allowed(member) for member in types if not isinstance(member, inspect.NoneType)
+            )
             return " or ".join(choices)
         case inspect.StructType():
             return scenario_tables()[kind.cls].link

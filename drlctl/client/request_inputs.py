@@ -18,12 +18,34 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, decode_text, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.media.images import MAX_PIXELS, Frame, convert_image, put_channels_first, read_file, read_header
-from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
+from drlctl.runtime.media.images import (
+    MAX_PIXELS,
+    Frame,
+    convert_image,
+    put_channels_first,
+    read_file,
+    read_header,
+)
+from drlctl.runtime.models.datasets.arrays import (
+    has_dtype,
+    is_array_file,
+    order_inputs,
+    read_arrays,
+    split_by_example,
+)
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
 
-Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
-"""The input of one request.  docs/deploy/python-client.md has all kinds."""
+Data = (
+    str
+    | os.PathLike[str]
+    | bytes
+    | bytearray
+    | memoryview
+    | Image.Image
+    | ArrayLike
+    | Mapping[str, ArrayLike]
+)
+"""The input of one request. docs/deploy/python-client.md has all kinds."""
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""
@@ -35,7 +57,10 @@ class RequestInput(msgspec.Struct, frozen=True):
     """The input of a request."""
 
     tensors: list[np.ndarray]
-    """The input tensors.  They share no memory with the caller's data, which may change while the request is under way."""
+    """The input tensors.
+
+    They share no memory with the caller's data, which may change while the request is under way.
+    """
     image_size: tuple[int, int] | None = None
     """Width and height of an image before it was resized."""
     notes: tuple[str, ...] = ()
@@ -44,24 +69,35 @@ class RequestInput(msgspec.Struct, frozen=True):
     """Whether the tensors are the tokens of a plain text."""
 
 
-def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False) -> RequestInput:
+def to_input(
+    data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False
+) -> RequestInput:
     """The input of a request to the model.
 
-    `index`: the example to take from a file of arrays.  `ink`: prepare an image as a drawing; None: if the model was trained on `digits`.
+    `index`: the example to take from a file of arrays. `ink`: prepare an image as a drawing; None:
+    if the model was trained on `digits`.
     `bgr`: the channels of a camera's array are in OpenCV's order.
-    Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
+    Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit,
+    and InvalidInput for a wrong index.
     """
     if manifest.text is not None and (texts := _find_texts(data)):
         tokens = tokenize(manifest.text, texts, manifest.own_inputs)
-        notes = (f"the text was truncated to {tokens.tensors[0].size} tokens",) if tokens.is_truncated else ()
+        notes = (
+            (f"the text was truncated to {tokens.tensors[0].size} tokens",)
+            if tokens.is_truncated
+            else ()
+        )
         return RequestInput(tokens.tensors, notes=notes, is_text=True)
 
     is_drawing = takes_drawing(manifest, ink)
-    # For a model whose only input is text, a str is that text.  For all others it is a path.
+    # For a model whose only input is text, a str is that text. For all others it is a path.
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
     if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
-        raise InvalidTensor("`bgr` is for a camera's array, but a file or a PIL image knows the order of its colours")
+        raise InvalidTensor(
+            "`bgr` is for a camera's array, but a file or a PIL image knows the order of its"
+            " colours"
+        )
     if isinstance(data, bytes | bytearray | memoryview):
         return _from_content(bytes(data), manifest, is_drawing)
     if isinstance(data, str | os.PathLike):
@@ -78,22 +114,46 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         if is_file_array(first, manifest):
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
-            # The quick way needs three channels in both the frame [H, W, C] and the model's input [1, C, H, W].
-            if first.shape[2:] == manifest.input.shape[1:2] == (3,) and 0 < first.size <= 3 * MAX_PIXELS and not is_drawing:
+            # The quick way needs three channels in both the frame [H, W, C] and the model's input
+            # [1, C, H, W].
+            if (
+                first.shape[2:] == manifest.input.shape[1:2] == (3,)
+                and 0 < first.size <= 3 * MAX_PIXELS
+                and not is_drawing
+            ):
                 return _from_colours(first, manifest, bgr)
             return _from_image(_to_image(first, bgr), manifest, is_drawing)
     if bgr:
-        raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of images; got {_describe(first)}")
-    return RequestInput([_fit_tensor(*each, manifest) for each in zip(given, _choose_types(manifest, first), strict=True)])
+        raise InvalidTensor(
+            "`bgr` is for a camera's array, uint8[height, width, 3], and a model of images; got"
+            f" {_describe(first)}"
+        )
+    return RequestInput(
+        [
+            _fit_tensor(*each, manifest)
+            for each in zip(given, _choose_types(manifest, first), strict=True)
+        ]
+    )
 
 
 def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None) -> bool:
-    """Whether an event loop may call `to_input` itself, because that only reads a small JPEG file's header or copies small tensors."""
+    """Whether an event loop may call `to_input` itself, because that only reads a small JPEG file's
+    header or copies small tensors.
+    """
     if isinstance(data, bytes | bytearray):
-        return len(data) <= QUICK_JPEG_BYTES and data.startswith(b"\xff\xd8") and not takes_drawing(manifest, ink)
+        return (
+            len(data) <= QUICK_JPEG_BYTES
+            and data.startswith(b"\xff\xd8")
+            and not takes_drawing(manifest, ink)
+        )
+
     tensors = list(data.values()) if isinstance(data, dict) else [data]
     for tensor in tensors:
-        if not isinstance(tensor, np.ndarray) or tensor.dtype.kind not in "biuf" or tensor.nbytes * len(tensors) > QUICK_TENSOR_BYTES:
+        if (
+            not isinstance(tensor, np.ndarray)
+            or tensor.dtype.kind not in "biuf"
+            or tensor.nbytes * len(tensors) > QUICK_TENSOR_BYTES
+        ):
             return False
         if tensor.dtype == np.uint8 and tensor.ndim < 4:  # a file or a camera's frame
             return False
@@ -102,11 +162,17 @@ def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None)
 
 def is_file_array(array: np.ndarray, manifest: Manifest) -> bool:
     """Whether an array has the bytes of an image file, as from numpy.fromfile and cv2.imencode."""
-    return manifest.images is not None and array.dtype == np.uint8 and (array.ndim == 1 or array.shape[1:] == (1,))
+    return (
+        manifest.images is not None
+        and array.dtype == np.uint8
+        and (array.ndim == 1 or array.shape[1:] == (1,))
+    )
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
-    """Whether an image is prepared as a drawing: `ink`, or if that is None, whether the model was trained on `digits`."""
+    """Whether an image is prepared as a drawing: `ink`, or if that is None, whether the model was
+    trained on `digits`.
+    """
     if ink is None:
         return manifest.dataset == DRAWINGS
     return ink
@@ -116,7 +182,9 @@ def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
 
 
 def _find_texts(data: Data) -> list[str]:
-    """The text or the pair of texts in the data for a model with a tokenizer; none if they are tokens."""
+    """The text or the pair of texts in the data for a model with a tokenizer; none if they are
+    tokens.
+    """
     if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
         data = read_file(Path(data)).tobytes()
     if isinstance(data, bytes | bytearray | memoryview):
@@ -131,9 +199,12 @@ def _find_texts(data: Data) -> list[str]:
     if not any(array.dtype.kind in "OU" for array in arrays.values()):
         return []
     fields = TEXT_FIELDS[: len(arrays)]
-    if arrays.keys() != set(fields) or not all(array.size == 1 and array.dtype.kind in "OU" for array in arrays.values()):
+    if arrays.keys() != set(fields) or not all(
+        array.size == 1 and array.dtype.kind in "OU" for array in arrays.values()
+    ):
         raise InvalidTensor(
-            'a request has one text, or a pair like {"text": QUERY, "text_pair": PASSAGE}; send several as several requests'
+            'a request has one text, or a pair like {"text": QUERY, "text_pair": PASSAGE}; send'
+            " several as several requests"
         )
     return [arrays[name].item() for name in fields]
 
@@ -145,15 +216,23 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
     if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
         return _from_sound(path, manifest)
     if not is_array_file(path):
-        _check_takes_images(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
+        _check_takes_images(
+            manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays"
+        )
         if is_drawing:
             return RequestInput([load_drawing(path, manifest.input)])
         return _from_image_file(read_file(path), manifest)
+
     found = read_arrays(path, manifest.input_names)
-    columns = split_by_example(found, _choose_types(manifest, next(iter(found.inputs.values()))), path)
+    columns = split_by_example(
+        found, _choose_types(manifest, next(iter(found.inputs.values()))), path
+    )
     count = len(columns[0])
     if not 0 <= index < count:
-        raise InvalidInput(f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}")
+        raise InvalidInput(
+            f"{path} has {count} examples, so the index must be in 0..{count - 1}; got {index}"
+        )
+
     notes = (f"the model got example {index} of the file's {count}",) if count > 1 else ()
     return RequestInput([np.asarray(column[index]) for column in columns], notes=notes)
 
@@ -169,32 +248,43 @@ def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> Reque
 
 
 def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
-    """The input for a sound file: all its samples if the model takes any number of them, else as many as the model takes."""
+    """The input for a sound file: all its samples if the model takes any number of them, else as
+    many as the model takes.
+    """
     samples = read_samples(file, manifest.sampling_rate_hz)
     whole = (*manifest.input.shape[:-1], len(samples))
     if manifest.own_inputs and manifest.own_inputs[0].allows(whole):
         shape = whole
     else:
         shape = manifest.input.shape
+
     tensor = fit_samples(samples, shape, standardise=manifest.standardises_sounds)
     if tensor.size >= len(samples):
         return RequestInput([tensor])
+
     kept_s, length_s = (count / manifest.sampling_rate_hz for count in (tensor.size, len(samples)))
-    return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
+    return RequestInput(
+        [tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",)
+    )
 
 
 # ---------------------------------------------------------------- images
 
 
 def _from_image_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
-    """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
+    """A file, uint8 [number of bytes], is sent as it is. Nodes decode it."""
     width, height, is_animated = read_header(content.data)
     frames = ("the model saw only the first of the file's frames",) if is_animated else ()
-    return RequestInput([content], (width, height), (*_describe_crop(manifest.frame, width, height), *frames))
+    return RequestInput(
+        [content], (width, height), (*_describe_crop(manifest.frame, width, height), *frames)
+    )
 
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
-    """An image in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
+    """An image in memory is resized here, as nodes resize a PNG file.
+
+    It is sent as pixels, uint8 [1, C, H, W].
+    """
     _check_takes_images(manifest, "images")
     if is_drawing:
         return RequestInput([load_drawing(image, manifest.input)])
@@ -204,17 +294,28 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
 
 
 def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
-    """The input for a colour frame, uint8 [H, W, 3].  It is resized without copies at its full size."""
+    """The input for a colour frame, uint8 [H, W, 3].
+
+    It is resized without copies at its full size.
+    """
     pixels = put_channels_first(manifest.frame.fit(frame))
     if bgr:
         pixels = pixels[::-1]
     height, width = frame.shape[:2]
-    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _describe_crop(manifest.frame, width, height))
+    return RequestInput(
+        [np.ascontiguousarray(pixels)[None]],
+        (width, height),
+        _describe_crop(manifest.frame, width, height),
+    )
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
-    """Whether an array is an image as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
-    return array.ndim == 2 or (array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:])
+    """Whether an array is an image as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4
+    channels.
+    """
+    return array.ndim == 2 or (
+        array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:]
+    )
 
 
 def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
@@ -247,8 +348,14 @@ def _check_takes_images(manifest: Manifest, given: str, form: str = "the arrays"
 
 
 def _choose_types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
-    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of an image."""
-    are_pixels = manifest.images is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
+    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has
+    the pixels of an image.
+    """
+    are_pixels = (
+        manifest.images is not None
+        and first.dtype == np.uint8
+        and first.shape[-3:] == manifest.input.shape[1:]
+    )
     if manifest.own_inputs and not are_pixels:
         return manifest.own_inputs
     return manifest.input_types
@@ -262,30 +369,35 @@ def _as_array(data: Any) -> np.ndarray:
         raise InvalidTensor(f"cannot make an array of the {type(data).__name__}: {exc}") from exc
     if array.dtype.kind == "O" and not all(isinstance(each, str) for each in array.flat):
         raise InvalidTensor(
-            f"expected a path, the bytes of a file, a PIL image, an array, or a dict of arrays, got {type(data).__name__};"
-            " `infer_batch` takes several"
+            "expected a path, the bytes of a file, a PIL image, an array, or a dict of arrays, got"
+            f" {type(data).__name__}; `infer_batch` takes several"
         )
     return array
 
 
 def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
-    """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
+    """A copy of the tensor as a message carries it. A batch axis of one may be missing."""
     tensor = _as_array(data)
     may_be_pixels = hasattr(data, "dtype") or manifest.images is not None
-    fitted = _convert_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
+    fitted = _convert_dtype(
+        tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels
+    )
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
         if manifest.images is None:
             hint = ""
         else:
             hint = "; or give an image as uint8[height, width, 3], and several to `infer_batch`"
-        raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
+        raise InvalidTensor(
+            f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}"
+        )
     return to_message(fitted)
 
 
 def _convert_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
-    """A copy.  Floats get the input's precision, and integers its width if they fit.
+    """A copy. Floats get the input's precision, and integers its width if they fit.
 
-    Integers that `may_be_pixels` do not become floats, because the model would get them without its normalisation.
+    Integers that `may_be_pixels` do not become floats, because the model would get them without its
+    normalisation.
     """
     wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
     is_whole = tensor.dtype.kind in "iu"
@@ -294,8 +406,14 @@ def _convert_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> 
             with np.errstate(over="raise"):
                 return tensor.astype(wanted)
         except FloatingPointError as exc:
-            raise InvalidTensor(f"input {own.name!r} has values that are too large for {wanted}") from exc
-    if wanted.kind in "iu" and is_whole and np.array_equal(narrowed := tensor.astype(wanted), tensor):
+            raise InvalidTensor(
+                f"input {own.name!r} has values that are too large for {wanted}"
+            ) from exc
+    if (
+        wanted.kind in "iu"
+        and is_whole
+        and np.array_equal(narrowed := tensor.astype(wanted), tensor)
+    ):
         return narrowed
     return tensor.copy()
 

@@ -42,22 +42,27 @@ class FoundObject(msgspec.Struct, frozen=True):
     """Index of its class among the network's outputs."""
     probability: float
     corners: tuple[float, ...]
-    """x1, y1, x2, y2 in pixels of the image that was sent, from its top left corner when it is upright."""
+    """x1, y1, x2, y2 in pixels of the image that was sent, from its top left corner when it is
+    upright.
+    """
 
 
 class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """The response to one request.  It compares by identity, so compare its fields instead."""
+    """The response to one request. It compares by identity, so compare its fields instead."""
 
     prediction: str | None
-    """Name of the predicted class.  None unless the model is a classifier."""
+    """Name of the predicted class. None unless the model is a classifier."""
     confidence: float | None
     """Probability of the most likely class."""
     classes: tuple[ClassScore, ...]
-    """The top 5 classes.  For a multi-label model, all that are more likely than not."""
+    """The top 5 classes. For a multi-label model, all that are more likely than not."""
     objects: tuple[FoundObject, ...]
     """The detected objects, by descending confidence."""
     tensors: dict[str, np.ndarray]
-    """The model's outputs by name.  For an image sent to a detector, they are included only with the option `tensors`."""
+    """The model's outputs by name.
+
+    For an image sent to a detector, they are included only with the option `tensors`.
+    """
     notes: tuple[str, ...]
     """The parts of the input that the model did not get, such as the sides of a cropped image."""
     model: str
@@ -65,15 +70,25 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     exact: bool
     """Whether the full model computed the response from this input, without any lossy technique."""
     produced_by: str
-    """`full model`, or the lossy techniques, such as `int8-160, webp30`, `exit 0` or `cache-similar`.  Empty if there is no response."""
+    """`full model`, or the lossy techniques, such as `int8-160, webp30`, `exit 0` or
+    `cache-similar`.
+
+    Empty if there is no response.
+    """
     version: str
     """The version of `model`, which is the same on all nodes that ran the request."""
     computed_on: str
-    """The tiers that ran the request, such as `edge` or `device+cloud`.  Empty for a cached response or a failed request."""
+    """The tiers that ran the request, such as `edge` or `device+cloud`.
+
+    Empty for a cached response or a failed request.
+    """
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
-    """Status, decision, latency, energy and bytes of the request.  The status is `late` if the response has missed the site's SLO."""
+    """Status, decision, latency, energy and bytes of the request.
+
+    The status is `late` if the response has missed the site's SLO.
+    """
 
     if not TYPE_CHECKING:  # type checkers would accept any attribute
 
@@ -82,15 +97,19 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             raise AttributeError(f"an InferenceResponse has no attribute {name!r}{successor}")
 
     def __repr__(self) -> str:
-        found = ", ".join(f"{one.name} {one.probability:.0%}" for one in (self.classes or self.objects)[:NUM_CLASSES])
+        found = ", ".join(
+            f"{one.name} {one.probability:.0%}"
+            for one in (self.classes or self.objects)[:NUM_CLASSES]
+        )
         shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
         return (
-            f"<InferenceResponse {found or shapes}; {self.outcome.status} after {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
+            f"<InferenceResponse {found or shapes}; {self.outcome.status} after"
+            f" {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
         )
 
 
 class RequestFailed(DrlctlError):
-    """The request failed.  `response.outcome` has the status, the decision and the timings.
+    """The request failed. `response.outcome` has the status, the decision and the timings.
 
     It is also an InvalidInput if the device rejected the input, and a PeerLost if a node was lost.
     """
@@ -104,15 +123,23 @@ class RequestFailed(DrlctlError):
 
 
 class DeadlineMissed(RequestFailed, TimeoutError):
-    """The request missed the caller's deadline or the site's timeout, or was dropped because it would have."""
+    """The request missed the caller's deadline or the site's timeout, or was dropped because it
+    would have.
+    """
 
 
 class Overloaded(RequestFailed):
-    """A node was at capacity, or its queue was too long for the deadline.  Reduce the load, or retry later."""
+    """A node was at capacity, or its queue was too long for the deadline.
+
+    Reduce the load, or retry later.
+    """
 
 
 class InputRefused(RequestFailed, InvalidInput):
-    """A node could not use the input, such as a damaged image.  If it made the outputs NaN or infinite, `response.tensors` has them."""
+    """A node could not use the input, such as a damaged image.
+
+    If it made the outputs NaN or infinite, `response.tensors` has them.
+    """
 
 
 class NodeLost(RequestFailed, PeerLost):
@@ -138,29 +165,40 @@ def read_response(
     has_objects: WantsObjects = False,
     omitted: OmittedOutputs = (),
 ) -> InferenceResponse:
-    """The response in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
+    """The response in a device's message.
+
+    Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
 
     `has_objects`: whether the message has a detector's objects in place of its outputs.
     """
     is_read = outcome.status in ANSWERED and bool(outputs)
     try:
         response = InferenceResponse(
-            prediction=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
+            prediction=manifest.classes[outcome.prediction]
+            if outcome.prediction is not None
+            else None,
             confidence=outcome.confidence,
             classes=_list_most_likely(outputs, manifest) if is_read else (),
-            objects=_read_objects(outputs, manifest, sent, has_objects) if is_read and manifest.reading.boxes else (),
+            objects=_read_objects(outputs, manifest, sent, has_objects)
+            if is_read and manifest.reading.boxes
+            else (),
             tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
             notes=sent.notes,
             model=manifest.model,
             exact=outcome.status in ANSWERED and not outcome.losses,
             produced_by=(outcome.losses or "full model") if outcome.status in ANSWERED else "",
             version=manifest.version,
-            computed_on=_describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends) if outcome.reused == "no" else "",
+            computed_on=_describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends)
+            if outcome.reused == "no"
+            else "",
             emulated=emulated,
             outcome=outcome,
         )
     except (LookupError, ValueError) as exc:
-        raise MalformedMessage(f"the device's response does not fit the outputs of {manifest.model}: {exc}") from exc
+        raise MalformedMessage(
+            f"the device's response does not fit the outputs of {manifest.model}: {exc}"
+        ) from exc
+
     if outcome.status not in ANSWERED:
         raise _ERRORS[outcome.status](response)
     return response
@@ -168,12 +206,14 @@ def read_response(
 
 @lru_cache(maxsize=256)
 def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tuple[int, ...]) -> str:
-    """The tiers that computed the response, as text.  The tiers after an early exit are left out."""
+    """The tiers that computed the response, as text. The tiers after an early exit are left out."""
     if decision is None or exit is None:
         return ""
     end = exit_ends[exit]
     p, q = decision.cuts
-    return describe_placement(replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends)
+    return describe_placement(
+        replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends
+    )
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
@@ -193,11 +233,16 @@ def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tupl
 def _read_objects(
     outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: WantsObjects
 ) -> tuple[FoundObject, ...]:
-    """The objects that a detector has found in an image.  A batch of several has only its tensors."""
+    """The objects that a detector has found in an image.
+
+    A batch of several has only its tensors.
+    """
     image = sent.tensors[0]
     if sent.image_size is None and len(image) != 1:
         return ()
-    # A row of `found` is x1, y1, x2, y2, class, probability.  An image's corners are mapped back to its size before the resizing.
+
+    # A row of `found` is x1, y1, x2, y2, class, probability. An image's corners are mapped back to
+    # its size before the resizing.
     if sent.image_size is not None:
         frame = manifest.frame
         if has_objects:
@@ -210,11 +255,17 @@ def _read_objects(
         is_turned = image.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
         height, width = image.shape[1:3] if is_turned else image.shape[2:]
         found = find_objects(outputs, manifest.reading, (height, width))
+
     names = dict(enumerate(manifest.classes))
-    return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())
+    return tuple(
+        FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box))
+        for *box, kind, share in found.tolist()
+    )
 
 
-def _name_outputs(outputs: Sequence[np.ndarray], manifest: Manifest, omitted: OmittedOutputs) -> dict[str, np.ndarray]:
+def _name_outputs(
+    outputs: Sequence[np.ndarray], manifest: Manifest, omitted: OmittedOutputs
+) -> dict[str, np.ndarray]:
     pairs = zip(manifest.output_names, outputs, strict=False)
     named = dict(pair for index, pair in enumerate(pairs) if index not in omitted)
     for own in manifest.own_outputs:

@@ -1,10 +1,12 @@
-"""Submission of a client's requests: their options, their preparation for a model, and the connection to the device.
+"""Submission of a client's requests: their options, their preparation for a model, and the
+connection to the device.
 
 `Client` and `AsyncClient` (client.py) take these steps of a Submitter for each request:
     model      get the description of the model, from the cache or from the device
     prepare    turn the caller's data into the tensors of that version of the model
     send       pass the request to the device
-    follow     note the deadline and the version that the outcome names, because a release may have changed them
+    follow     note the deadline and the version that the outcome names, because a release may have
+               changed them
 """
 
 from __future__ import annotations
@@ -44,47 +46,78 @@ DEADLINE_S = 2.0
 NUM_VERSIONS = 8
 """Number of model versions whose descriptions a client keeps."""
 ASK_AGAIN_S = 1.0
-"""Shortest time between two queries for the device's current version, unless an outcome names a new one."""
+"""Shortest time between two queries for the device's current version, unless an outcome names a new
+one.
+"""
 
 
 class RequestOptions(TypedDict, total=False):
-    """The keyword arguments of `infer` and `infer_batch`.  All are optional."""
+    """The keyword arguments of `infer` and `infer_batch`. All are optional."""
 
     model: str
-    """One of the device's models; by default the one that was its first when the client connected."""
+    """One of the device's models; by default the one that was its first when the client connected.
+    """
     version: str
-    """Pin the model version, and fail if it is not served; by default the client follows the device's releases."""
+    """Pin the model version, and fail if it is not served; by default the client follows the
+    device's releases.
+    """
     deadline_s: Positive | None
-    """A hard deadline, from the call until the device has the response.  By default the site's latency SLO and timeout apply."""
+    """A hard deadline, from the call until the device has the response.
+
+    By default the site's latency SLO and timeout apply.
+    """
     stream: str
-    """Name of the video stream that this frame belongs to.  A frame filter reuses the last response for an unchanged frame."""
+    """Name of the video stream that this frame belongs to.
+
+    A frame filter reuses the last response for an unchanged frame.
+    """
     frame_at_s: NotNegative | None
-    """Time of the frame in its stream, such as in a video file; by default the time of its arrival.  The frame filter uses it."""
+    """Time of the frame in its stream, such as in a video file; by default the time of its arrival.
+
+    The frame filter uses it.
+    """
     tenant: str
     """The tenant whose quota the request uses; by default the first."""
     max_similarity: Fraction
-    """Privacy limit (SSIM, 0 to 1): how well the image may be reconstructed from what leaves the device.  With 0, nothing leaves it."""
+    """Privacy limit (SSIM, 0 to 1): how well the image may be reconstructed from what leaves the
+    device.
+
+    With 0, nothing leaves it.
+    """
     decision: str
-    """Force a decision, such as 'int8 x1 d2-e5' (variant, exit, partition points); by default the policy decides."""
+    """Force a decision, such as 'int8 x1 d2-e5' (variant, exit, partition points); by default the
+    policy decides.
+    """
     exact: bool
-    """Require an exact response, even if the site allows lossy optimisations.  It may then be late.  Implies `fresh`."""
+    """Require an exact response, even if the site allows lossy optimisations.
+
+    It may then be late. Implies `fresh`.
+    """
     fresh: bool
     """Bypass the caches."""
     tensors: bool
-    """Return all raw output tensors.  They can take megabytes, so by default an image gets only a detector's objects, and a text only
-    the outputs with its prediction or embedding."""
+    """Return all raw output tensors.
+
+    They can take megabytes, so by default an image gets only a detector's objects, and a text only
+    the outputs with its prediction or embedding.
+    """
     outputs: list[str]
-    """The names of the output tensors that you need. Others do not cross the network, unless the prediction is read from them."""
+    """The names of the output tensors that you need.
+
+    Others do not cross the network, unless the prediction is read from them.
+    """
     duplicates: bool
     """Return all confident boxes of an image, unclipped and without non-maximum suppression."""
     label: str
-    """Ground-truth class name, if you know it.  The dashboard uses it to measure accuracy."""
+    """Ground-truth class name, if you know it. The dashboard uses it to measure accuracy."""
     bgr: bool
     """The channels of a camera's array are in OpenCV's order: blue, green, red."""
     index: int
     """The example to take from a file of arrays."""
     ink: bool | None
-    """Prepare an image as a drawing of a digit; by default only for models of the data set `digits`."""
+    """Prepare an image as a drawing of a digit; by default only for models of the data set
+    `digits`.
+    """
 
 
 class ServedModel(msgspec.Struct, frozen=True):
@@ -93,10 +126,16 @@ class ServedModel(msgspec.Struct, frozen=True):
     manifest: Manifest
     emulated: bool
     deadline_s: float
-    """The site's latency SLO.  Each outcome reports it and the timeout, so the client notices when a release changes them."""
+    """The site's latency SLO.
+
+    Each outcome reports it and the timeout, so the client notices when a release changes them.
+    """
     timeout_s: float
     num_breaks: int
-    """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
+    """`Multiplexer.num_breaks` when the device described the model.
+
+    After a further break, the description may be out of date.
+    """
 
 
 class PreparedRequest(msgspec.Struct, frozen=True):
@@ -113,17 +152,31 @@ class PreparedRequest(msgspec.Struct, frozen=True):
         return replace(self, submit=replace(self.submit, with_output=False))
 
     def read(self, reply: Reply) -> InferenceResponse:
-        """The response in the device's reply.  Raises as `read_response`."""
+        """The response in the device's reply. Raises as `read_response`."""
         return read_response(
-            *reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects, omitted=self.submit.omitted
+            *reply,
+            self.model.manifest,
+            self.input,
+            self.model.emulated,
+            has_objects=self.submit.wants_objects,
+            omitted=self.submit.omitted,
         )
 
 
 def check_options(options: RequestOptions) -> RequestOptions:
-    """The options with Python's own types.  Raises InvalidInput for an unknown name, or a wrong type or range."""
+    """The options with Python's own types.
+
+    Raises InvalidInput for an unknown name, or a wrong type or range.
+    """
     if unknown := options.keys() - RequestOptions.__optional_keys__:
-        raise InvalidInput(describe_unknown_name("option", min(unknown), RequestOptions.__annotations__))
-    plain = {name: value.item() if isinstance(value, np.generic) else value for name, value in options.items()}
+        raise InvalidInput(
+            describe_unknown_name("option", min(unknown), RequestOptions.__annotations__)
+        )
+
+    plain = {
+        name: value.item() if isinstance(value, np.generic) else value
+        for name, value in options.items()
+    }
     try:
         return msgspec.msgpack.decode(msgspec.msgpack.encode(plain), type=RequestOptions)
     except (TypeError, ValueError, OverflowError) as exc:
@@ -131,16 +184,32 @@ def check_options(options: RequestOptions) -> RequestOptions:
 
 
 def prepare_request(
-    data: Data, options: RequestOptions, model: ServedModel, began_at_s: float, *, is_second_choice: bool = False
+    data: Data,
+    options: RequestOptions,
+    model: ServedModel,
+    began_at_s: float,
+    *,
+    is_second_choice: bool = False,
 ) -> PreparedRequest:
-    """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
+    """The request for these data and checked options.
+
+    Raises InvalidInput if they do not fit the model.
+    """
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
-    sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
+    sent = to_input(
+        data,
+        manifest,
+        index=options.get("index", 0),
+        ink=options.get("ink"),
+        bgr=options.get("bgr", False),
+    )
     wants_tensors = options.get("tensors") or options.get("outputs")
     wants_objects = manifest.is_detector and sent.image_size is not None and not wants_tensors
     if options.get("duplicates") and not wants_objects:
-        raise InvalidInput("`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`")
+        raise InvalidInput(
+            "`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`"
+        )
 
     wanted = options.get("outputs", [])
     if sent.is_text and not wants_tensors:
@@ -152,7 +221,9 @@ def prepare_request(
             model=manifest.model,
             version=manifest.version,
             deadline_s=options.get("deadline_s") or model.deadline_s,
-            grace_s=0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s),
+            grace_s=0.0
+            if options.get("deadline_s")
+            else max(0.0, model.timeout_s - model.deadline_s),
             decision=decision,
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
@@ -174,13 +245,20 @@ def prepare_request(
 def _list_omitted(manifest: Manifest, wanted: list[str]) -> OmittedOutputs:
     if unknown := set(wanted).difference(manifest.output_names):
         raise InvalidInput(describe_unknown_name("output", min(unknown), manifest.output_names))
-    return tuple(index for index in list_optional_outputs(manifest) if manifest.output_names[index] not in wanted)
+    return tuple(
+        index
+        for index in list_optional_outputs(manifest)
+        if manifest.output_names[index] not in wanted
+    )
 
 
 class Submitter:
-    """A client's connection, and a cache of the device's model descriptions.  The arguments are those of `Client`.
+    """A client's connection, and a cache of the device's model descriptions.
 
-    Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
+    The arguments are those of `Client`.
+
+    Only `close` blocks, and only for a moment. So threads, event loops and signal handlers may all
+    call its methods.
     """
 
     def __init__(self, address: str, keys: str | Path | None) -> None:
@@ -189,7 +267,10 @@ class Submitter:
         self._models: dict[str, ServedModel] = {}
         """The model descriptions, by the name that callers give."""
         self._versions: dict[str, ServedModel] = {}
-        """The latest descriptions, by version.  Only a new dict adds or removes versions, so other threads may iterate over it."""
+        """The latest descriptions, by version.
+
+        Only a new dict adds or removes versions, so other threads may iterate over it.
+        """
         self._asked_at_s = 0.0
         self._asking: dict[str, Future[ServedModel]] = {}
         """The queries that are under way, by the name that callers give."""
@@ -200,14 +281,20 @@ class Submitter:
         self._is_closed = False
 
     def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
-        """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
+        """The model that the options name.
 
-        `fresh`: ask again, unless that was done within ASK_AGAIN_S.  An unknown version in the options has the same effect.
-        The future's errors are PeerLost, UnknownModel, NotAllowed, InvalidConfig for an address that cannot be used, and InvalidInput
-        for a node that is no device.  Raises InvalidInput in a process that has inherited the connection.
+        A thread asks the device for it at first, and again after each new connection.
+
+        `fresh`: ask again, unless that was done within ASK_AGAIN_S. An unknown version in the
+        options has the same effect. The future's errors are PeerLost, UnknownModel, NotAllowed,
+        InvalidConfig for an address that cannot be used, and InvalidInput for a node that is no
+        device. Raises InvalidInput in a process that has inherited the connection.
         """
         if self._pid not in (0, os.getpid()):
-            raise InvalidInput("this client was connected before the process forked; make a client in each process")
+            raise InvalidInput(
+                "this client was connected before the process forked; make a client in each process"
+            )
+
         name = options.get("model", "")
         if (known := self._models.get(name)) is None or self._may_have_changed(known):
             return self.ask_in_thread(name)
@@ -223,8 +310,12 @@ class Submitter:
     def _may_ask_again(self) -> bool:
         return self.is_connected and time.monotonic() - self._asked_at_s > ASK_AGAIN_S
 
-    def prepare(self, data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
-        """The request for these data and checked options.  If they fit only another known version of the model, it is for that one.
+    def prepare(
+        self, data: Data, options: RequestOptions, model: ServedModel, began_at_s: float
+    ) -> PreparedRequest:
+        """The request for these data and checked options.
+
+        If they fit only another known version of the model, it is for that one.
 
         Raises InvalidInput if they fit none, and UnknownModel if the options name another version.
         """
@@ -237,25 +328,35 @@ class Submitter:
             for other in reversed(self._versions.values()):
                 if not wanted and other.manifest.model == manifest.model and other is not model:
                     with suppress(InvalidInput):
-                        return prepare_request(data, options, other, began_at_s, is_second_choice=True)
-            if self._may_ask_again:  # the data may fit a new version, which a later request can then use
+                        return prepare_request(
+                            data, options, other, began_at_s, is_second_choice=True
+                        )
+            # The data may fit a new version, which a later request can then use.
+            if self._may_ask_again:
                 self.ask_in_thread(options.get("model", ""))
             raise
 
     @contextmanager
     def count_refusal(self) -> Iterator[None]:
-        """Count an InvalidInput in the device's health, by sending an empty request, which it refuses."""
+        """Count an InvalidInput in the device's health, by sending an empty request, which it
+        refuses.
+        """
         try:
             yield
         except InvalidInput:
             if self._connection and self._pid == os.getpid() and not self._is_closed:
-                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), NO_PAYLOAD, time.perf_counter())
+                self._connection.send(
+                    Submit(request_id=0, model="", deadline_s=DEADLINE_S),
+                    NO_PAYLOAD,
+                    time.perf_counter(),
+                )
             raise
 
     def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
         """Use the deadline and the version that an outcome names for the next requests.
 
-        Returns the description of that version, which may be on its way; None if the outcome names no version.
+        Returns the description of that version, which may be on its way; None if the outcome names
+        no version.
         """
         self._follow_deadline(outcome.next_deadline_s or DEADLINE_S, outcome.next_timeout_s)
         if not outcome.next_version or options.get("version"):
@@ -273,13 +374,18 @@ class Submitter:
                     known[key] = replace(model, deadline_s=deadline_s, timeout_s=timeout_s)
 
     def ask_in_thread(self, name: str) -> Future[ServedModel]:
-        """Ask the device for a model, by name or content hash.  Callers share a query that is under way, so none of them can cancel it."""
+        """Ask the device for a model, by name or content hash.
+
+        Callers share a query that is under way, so none of them can cancel it.
+        """
         future: Future[ServedModel] = Future()
         future.set_running_or_notify_cancel()
         asking = self._asking.setdefault(name, future)
         if asking is future:
             self._asked_at_s = time.monotonic()
-            threading.Thread(target=self._refresh_model, args=(name,), name="drlctl models", daemon=True).start()
+            threading.Thread(
+                target=self._refresh_model, args=(name,), name="drlctl models", daemon=True
+            ).start()
         return asking
 
     @property
@@ -288,9 +394,14 @@ class Submitter:
         return self._connection is not None and self._connection.is_connected
 
     def send(self, request: PreparedRequest, codec: str = IDENTITY) -> Future[Reply]:
-        """Send a request, and return a future of the device's reply.  Raises InvalidTensor for tensors that no message can carry."""
+        """Send a request, and return a future of the device's reply.
+
+        Raises InvalidTensor for tensors that no message can carry.
+        """
         assert self._connection is not None, "it was made before the request's model was known"
-        return self._connection.send(request.submit, pack(request.input.tensors, codec), request.began_at_s)
+        return self._connection.send(
+            request.submit, pack(request.input.tensors, codec), request.began_at_s
+        )
 
     def cancel(self, reply: Future[Reply]) -> None:
         """Cancel a request that `send` has returned, unless it has ended."""
@@ -298,7 +409,7 @@ class Submitter:
         self._connection.cancel(reply)
 
     def close(self) -> None:
-        """Close the connection.  Safe to call twice."""
+        """Close the connection. Safe to call twice."""
         self._is_closed = True
         if self._connection is not None:
             _close(self._connection, self._pid)
@@ -312,10 +423,12 @@ class Submitter:
             known = self._models.get(name)
             model = self._ask(known.manifest.model if known and not name else name)
             version = model.manifest.version
-            # Keep the newest NUM_VERSIONS, this one last.  All get the present `num_breaks`, so that `follow` causes no new query.
+            # Keep the newest NUM_VERSIONS, this one last. All get the present `num_breaks`, so that
+            # `follow` causes no new query.
             others = [(key, one) for key, one in self._versions.items() if key != version]
             self._versions = {
-                key: replace(one, num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
+                key: replace(one, num_breaks=model.num_breaks)
+                for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
             }
             self._models[name] = model
         except Exception as exc:  # noqa: BLE001  # the callers get it
@@ -329,10 +442,20 @@ class Submitter:
         with Context(self._keys) as context, Session(context, address) as session:
             status = session.status()
             first = get_served_model(status, address)
-            for model in status.models if name.startswith(HASH_PREFIX) else {name or first}.intersection(status.models):
+            for model in (
+                status.models
+                if name.startswith(HASH_PREFIX)
+                else {name or first}.intersection(status.models)
+            ):
                 manifest = fetch_manifest(session, model)
                 if name in ("", model, manifest.source_hash):
-                    return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, status.timeout_s, num_breaks)
+                    return ServedModel(
+                        manifest,
+                        status.emulated,
+                        status.deadline_s or DEADLINE_S,
+                        status.timeout_s,
+                        num_breaks,
+                    )
         raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
 
     def _connect(self) -> Multiplexer:
@@ -340,7 +463,8 @@ class Submitter:
             if self._connection is None:
                 self._pid = os.getpid()
                 self._connection = Multiplexer(self._locate, self._keys)
-                weakref.finalize(self, _close, self._connection, self._pid).atexit = False  # the user's own exit handlers may need it
+                # The user's own exit handlers may need it.
+                weakref.finalize(self, _close, self._connection, self._pid).atexit = False
         if self._is_closed:
             self._connection.close()
             raise PeerLost("the client is closed")
@@ -348,7 +472,7 @@ class Submitter:
 
 
 def check_version(manifest: Manifest, version: str) -> None:
-    """Raise UnknownModel unless the device's model has this version.  Empty: any."""
+    """Raise UnknownModel unless the device's model has this version. Empty: any."""
     if version not in ("", manifest.version):
         raise UnknownModel(f"the device has only version {manifest.version} of {manifest.model}")
 

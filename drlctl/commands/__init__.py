@@ -1,1 +1,3 @@
-"""The commands: each module reads the command line, calls one function of the library and prints the result."""
+"""The commands: each module reads the command line, calls one function of the library and prints
+the result.
+"""

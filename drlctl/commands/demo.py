@@ -8,23 +8,40 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, SeedOption, SetOption
+from drlctl.commands.options import (
+    JsonOption,
+    ModelOption,
+    NameOption,
+    OutOption,
+    SeedOption,
+    SetOption,
+)
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
 NO_PRIVACY_LIMIT = "workload.max_similarity=1"
-"""The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
+"""The limit of the scenario `demo` relies on the shipped profile.
+
+For another model, or a site, measuring it would take minutes.
+"""
 FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
 """Another model must be profiled first, and a slow one stretches the live episodes."""
 
 
 def command(
     scenario: Annotated[
-        str, typer.Option(help="A shipped scenario, or the path of a .toml file.", autocompletion=complete_scenario)
+        str,
+        typer.Option(
+            help="A shipped scenario, or the path of a .toml file.",
+            autocompletion=complete_scenario,
+        ),
     ] = "demo",
     model: ModelOption = "",
     settings: SetOption = None,
-    quick: Annotated[bool, typer.Option("--quick", help="Train little and run few short episodes, to see it work.")] = False,
+    quick: Annotated[
+        bool,
+        typer.Option("--quick", help="Train little and run few short episodes, to see it work."),
+    ] = False,
     seed: SeedOption = 0,
     out: OutOption = Path("runs"),
     name: NameOption = None,
@@ -32,10 +49,11 @@ def command(
 ) -> None:
     """Train an agent, deploy it and compare it, in one go.
 
-    PPO learns from random weights, and is compared with the baselines in the simulator.  Then it runs on live nodes beside the best
-    baseline, through calm, a load spike, a shrinking link and an outage.  The default scenario is an illustration with 8x8 digits.
-    For your own network and images, run `drlctl models add net.onnx --unlabelled IMAGES`, and then give `--model net`.
-    Exit code 1 if a live episode failed.
+    PPO learns from random weights, and is compared with the baselines in the simulator. Then it
+    runs on live nodes beside the best baseline, through calm, a load spike, a shrinking link and an
+    outage. The default scenario is an illustration with 8x8 digits. For your own network and
+    images, run `drlctl models add net.onnx --unlabelled IMAGES`, and then give `--model net`. Exit
+    code 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
@@ -49,7 +67,10 @@ def command(
     if scenario == "demo":
         settings = [NO_PRIVACY_LIMIT, *(settings or ())]
         if model not in ("", chosen.model):
-            description = f'description="An illustration: {model} on a slow device, without a privacy limit, beside a job on 8x8 digits."'
+            description = (
+                f'description="An illustration: {model} on a slow device, without a privacy limit,'
+                ' beside a job on 8x8 digits."'
+            )
             chosen = load_scenario(scenario, settings=[description, *FOR_OTHER_MODELS, *settings])
     require_posix()
     require("train", "report")
@@ -58,11 +79,20 @@ def command(
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings or ()]
     up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
-    lines = [chosen.description, f"In the simulator, {write_headline(result.summary)}", f"report: {result.report}", f"next:   {up}"]
+    lines = [
+        chosen.description,
+        f"In the simulator, {write_headline(result.summary)}",
+        f"report: {result.report}",
+        f"next:   {up}",
+    ]
     if as_json:
         print_json(result)
     else:
-        print_report(Report("", [Section("", [*make_verdict_blocks(result.summary, result.live), Text(lines)])]))
+        print_report(
+            Report(
+                "", [Section("", [*make_verdict_blocks(result.summary, result.live), Text(lines)])]
+            )
+        )
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

@@ -11,8 +11,8 @@ from drlctl.console.output import print_json, print_table, print_text
 def command(as_json: JsonOption = False) -> None:
     """Check whether this machine can run drlctl.
 
-    Checks packages, CPUs, memory, the loopback interface, the cache, models and scenarios.  Exit code 1 if an essential check
-    fails.
+    Checks packages, CPUs, memory, the loopback interface, the cache, models and scenarios. Exit
+    code 1 if an essential check fails.
     """
     from drlctl.workflows.doctor import examine, is_fit
 

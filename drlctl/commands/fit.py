@@ -1,7 +1,8 @@
 """`drlctl fit`: train a network on the nodes.
 
-The command turns its options into settings (fit_options.py).  It then resumes a run, trains on the machines of a site, or starts
-nodes on this host (workflows/jobs/fitting.py).  Last, it builds the new version of the model, and with --release rolls it out.
+The command turns its options into settings (fit_options.py). It then resumes a run, trains on the
+machines of a site, or starts nodes on this host (workflows/jobs/fitting.py). Last, it builds the
+new version of the model, and with --release rolls it out.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A built-in scenario, or the path of a .toml file [default: this host's site; without one, calm].",
+            help=(
+                "A built-in scenario, or the path of a .toml file [default: this host's site;"
+                " without one, calm]."
+            ),
             show_default=False,
             autocompletion=complete_scenario,
         ),
@@ -59,49 +63,110 @@ def command(
     model: Annotated[
         str,
         typer.Option(
-            help="PyTorch model to train, as `drlctl models list` names it [default: the site's or the scenario's].",
+            help=(
+                "PyTorch model to train, as `drlctl models list` names it [default: the site's or"
+                " the scenario's]."
+            ),
             autocompletion=complete_model,
         ),
     ] = "",
-    head: Annotated[bool, typer.Option("--head", help="Train only the classification head.")] = False,
-    freeze: Annotated[int | None, typer.Option(min=1, help="Number of lowest layers to freeze [default: none].")] = None,
+    head: Annotated[
+        bool, typer.Option("--head", help="Train only the classification head.")
+    ] = False,
+    freeze: Annotated[
+        int | None, typer.Option(min=1, help="Number of lowest layers to freeze [default: none].")
+    ] = None,
     classes: Annotated[
-        Path | None, typer.Option(help="Text file with the names of the job's classes, one per line [default: those of the model].")
+        Path | None,
+        typer.Option(
+            help=(
+                "Text file with the names of the job's classes, one per line [default: those of"
+                " the model]."
+            )
+        ),
     ] = None,
     site: SiteOption = None,
     client: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Device of the site that takes part; may be repeated [default: all].")
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="Device of the site that takes part; may be repeated [default: all].",
+        ),
     ] = None,
     data: Annotated[
         str,
         typer.Option(
-            help="On a site, the name of the devices' data set [default: the model's name]. Otherwise the data to partition: digits,"
-            " a folder, or a .npz file [default: the scenario's]."
+            help=(
+                "On a site, the name of the devices' data set [default: the model's name]."
+                " Otherwise the data to partition: digits, a folder, or a .npz file [default: the"
+                " scenario's]."
+            )
         ),
     ] = "",
     clients: Annotated[
-        int | None, typer.Option(min=1, help="Number of clients to start on this host, which split the data [default: the scenario's].")
+        int | None,
+        typer.Option(
+            min=1,
+            help=(
+                "Number of clients to start on this host, which split the data [default: the"
+                " scenario's]."
+            ),
+        ),
     ] = None,
     architecture: Annotated[
-        str, typer.Option(help="federated, hierarchical, centralised, gossip, split or local [default: the scenario's].")
+        str,
+        typer.Option(
+            help=(
+                "federated, hierarchical, centralised, gossip, split or local [default: the"
+                " scenario's]."
+            )
+        ),
     ] = "",
     strategy: Annotated[
-        str, typer.Option(help="FILE.py:Class or module:Class that runs each federated round. Repeat it with --resume [default: none].")
+        str,
+        typer.Option(
+            help=(
+                "FILE.py:Class or module:Class that runs each federated round. Repeat it with"
+                " --resume [default: none]."
+            )
+        ),
     ] = "",
     rounds: RoundsOption = None,
-    epochs: Annotated[int | None, typer.Option(min=1, help="Local epochs per round, instead of --tau [default: with --model, 1].")] = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1, help="Local epochs per round, instead of --tau [default: with --model, 1]."
+        ),
+    ] = None,
     tau: TauOption = "",
     learning_rate: Annotated[
-        float | None, typer.Option(min=1e-12, help="Learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's].")
+        float | None,
+        typer.Option(
+            min=1e-12,
+            help=(
+                "Learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's]."
+            ),
+        ),
     ] = None,
     seed: JobSeedOption = None,
     settings: SetOption = None,
-    build: Annotated[bool, typer.Option("--build/--no-build", help="Build a new version of the model from the result.")] = True,
+    build: Annotated[
+        bool,
+        typer.Option(
+            "--build/--no-build", help="Build a new version of the model from the result."
+        ),
+    ] = True,
     release: Annotated[
-        bool, typer.Option("--release", help="Roll that version out to the site if it is better, and harms no class or client.")
+        bool,
+        typer.Option(
+            "--release",
+            help="Roll that version out to the site if it is better, and harms no class or client.",
+        ),
     ] = False,
     canary: CanaryOption = True,
-    resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
+    resume: Annotated[
+        Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")
+    ] = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
     wide: WideOption = False,
@@ -109,15 +174,18 @@ def command(
 ) -> None:
     """Train a neural network on the nodes' data.
 
-    On the first machine of a site, or beside `drlctl up`, the devices train its model while they serve.  The site's [fit] has the settings.
-    Each device trains on its own data, and measures accuracy on a held-out split.  No example leaves it.
+    On the first machine of a site, or beside `drlctl up`, the devices train its model while they
+    serve. The site's [fit] has the settings. Each device trains on its own data, and measures
+    accuracy on a held-out split. No example leaves it.
 
-    With a scenario or --clients, the command starts a cloud, edges and devices on this host, which divide one data set.  It counts the
-    bytes that cross the scenario's links.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
+    With a scenario or --clients, the command starts a cloud, edges and devices on this host, which
+    divide one data set. It counts the bytes that cross the scenario's links. Energy is modelled;
+    slow tiers and links are emulated, as in the scenario.
 
-    The run's folder gets the state dict as weights.safetensors.  A model gets a new version, which is compared with the old one on the
-    held-out data.  Nodes save their state, so --resume continues after a crash, and --resume with --release releases a finished run.
-    --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
+    The run's folder gets the state dict as weights.safetensors. A model gets a new version, which
+    is compared with the old one on the held-out data. Nodes save their state, so --resume continues
+    after a crash, and --resume with --release releases a finished run. --set changes all other keys
+    of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.operate.releasing import adopt_versions_in_use
@@ -130,16 +198,35 @@ def command(
     given = find_given_options(context)
     refuse_between(given)
     if release and not build:
-        raise typer.BadParameter("it needs a new version; leave out --no-build", param_hint="--release")
+        raise typer.BadParameter(
+            "it needs a new version; leave out --no-build", param_hint="--release"
+        )
     site = site or find_site_dir()
     if release:
         read_site_key(site)  # fails before the training
-    # A scenario or --clients starts nodes on this host.  So does a command without --model, --site or --client, if there is no site.
-    is_on_site = not (scenario or clients) and bool(model or ON_MACHINES & given or has_members(site))
+    # A scenario or --clients starts nodes on this host. So does a command without --model, --site
+    # or --client, if there is no site.
+    is_on_site = not (scenario or clients) and bool(
+        model or ON_MACHINES & given or has_members(site)
+    )
     names = read_classes(classes) if classes is not None else ()
     options = [
-        *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_on_site else data, seed=seed),
-        *make_model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
+        *as_settings(
+            clients=clients,
+            architecture=architecture,
+            rounds=rounds,
+            tau=tau,
+            data="" if is_on_site else data,
+            seed=seed,
+        ),
+        *make_model_settings(
+            model=model,
+            head=head,
+            classes=names,
+            epochs=epochs,
+            freeze=freeze,
+            learning_rate=learning_rate,
+        ),
         *(settings or ()),
     ]
     strategies = (strategy,) if strategy else ()
@@ -152,10 +239,14 @@ def command(
         site = machines.locate_site(site)
         adopt_versions_in_use(site)  # nobody may have waited for the last rollout
         chosen = load_site_job(site, options, data)
-        found = machines.select_machines(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
+        found = machines.select_machines(
+            site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical"
+        )
         if release and len(found.devices) == 1:
             note("--release needs two devices to check each other; release the result yourself")
-        start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)
+        start = partial(
+            fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients
+        )
     else:
         if model and not scenario:
             scenario = "local"
@@ -163,7 +254,9 @@ def command(
         chosen = load_job_scenario(scenario or "calm", options)
         if release and not chosen.fit.model:
             raise typer.BadParameter("it needs --model", param_hint="--release")
-        start = partial(fitting.fit, chosen, (chosen.fit,), strategies=strategies, root=out, run_name=name)
+        start = partial(
+            fitting.fit, chosen, (chosen.fit,), strategies=strategies, root=out, run_name=name
+        )
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release:
         if trained is None:
@@ -172,7 +265,10 @@ def command(
 
 
 def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
-    """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
+    """Roll the version out.
+
+    Once it is in use, the model's name points to it, so that the next job starts from it.
+    """
     from drlctl.operate.releasing import adopt_versions_in_use, follow, release_trained
 
     release, order = release_trained(site, version, mode, note)
@@ -185,8 +281,12 @@ def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
     note(f"release {release.number} is in use")
 
 
-def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False) -> TrainedVersion | None:
-    """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue.
+def run_and_show(
+    start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False
+) -> TrainedVersion | None:
+    """Call `start(progress=, on_unfinished=)` and show its jobs.
+
+    If it ends early, show the finished ones and how to continue.
 
     `build`: make and return the new version, if the run has trained a model.
     """

@@ -13,12 +13,27 @@ from drlctl.console.output import print_line
 
 def command(
     listen: Annotated[
-        str, typer.Option(help="Frigate's `endpoint`: ipc://PATH or tcp://HOST:PORT; port * is a free one.")
+        str,
+        typer.Option(
+            help="Frigate's `endpoint`: ipc://PATH or tcp://HOST:PORT; port * is a free one."
+        ),
     ] = "tcp://127.0.0.1:5555",
     address: DeviceOption = "",
-    model: Annotated[str, typer.Option(help="The device's detector [default: the one with the name of Frigate's model file].")] = "",
+    model: Annotated[
+        str,
+        typer.Option(
+            help="The device's detector [default: the one with the name of Frigate's model file]."
+        ),
+    ] = "",
     timeout: Annotated[
-        float, typer.Option(min=0.01, max=9.0, help="Frigate's `request_timeout_ms`, in seconds. Every frame gets a response within it.")
+        float,
+        typer.Option(
+            min=0.01,
+            max=9.0,
+            help=(
+                "Frigate's `request_timeout_ms`, in seconds. Every frame gets a response within it."
+            ),
+        ),
     ] = 0.2,
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
@@ -27,15 +42,19 @@ def command(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="If the device lacks the model, take Frigate's file into this folder, and run it here without offloading. Whoever can"
-            " connect can then run any ONNX file [default: none].",
+            help=(
+                "If the device lacks the model, take Frigate's file into this folder, and run it"
+                " here without offloading. Whoever can connect can then run any ONNX file"
+                " [default: none]."
+            ),
         ),
     ] = None,
 ) -> None:
     """Serve as a detector for Frigate, through its ZeroMQ plugin.
 
-    Frames go to a running device, which decides where they are computed.  Prints one JSON line with its address when it is ready, and
-    runs until SIGTERM.  Frigate gets no objects for a failed frame, and that is logged.
+    Frames go to a running device, which decides where they are computed. Prints one JSON line with
+    its address when it is ready, and runs until SIGTERM. Frigate gets no objects for a failed
+    frame, and that is logged.
     """
     from drlctl.client.client import Client
     from drlctl.frontends.frigate.detector import FrigateConfig

@@ -13,8 +13,21 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import msgspec
 import typer
 
-from drlctl.commands.options import DeviceOption, ExactOption, JsonOption, MaxSimilarityOption, TenantOption
-from drlctl.console.output import ProgressLine, note, print_json, print_line, print_table, print_text
+from drlctl.commands.options import (
+    DeviceOption,
+    ExactOption,
+    JsonOption,
+    MaxSimilarityOption,
+    TenantOption,
+)
+from drlctl.console.output import (
+    ProgressLine,
+    note,
+    print_json,
+    print_line,
+    print_table,
+    print_text,
+)
 
 if TYPE_CHECKING:
     import numpy as np
@@ -37,51 +50,80 @@ def command(
         str,
         typer.Argument(
             metavar="INPUT",
-            help="An image, a WAV or text file, an .npz file with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
-            " a camera like /dev/video0, or a folder of images, which gives one JSON line for each.",
+            help=(
+                "An image, a WAV or text file, an .npz file with an array for each input, a video"
+                " file, a stream like rtsp://HOST/PATH, a camera like /dev/video0, or a folder of"
+                " images, which gives one JSON line for each."
+            ),
         ),
     ],
     address: DeviceOption = "",
-    model: Annotated[str, typer.Option(help="One of the device's models [default: its first].")] = "",
+    model: Annotated[
+        str, typer.Option(help="One of the device's models [default: its first].")
+    ] = "",
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
     exact: ExactOption = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Bypass the frame filter and the caches.")] = False,
+    fresh: Annotated[
+        bool, typer.Option("--fresh", help="Bypass the frame filter and the caches.")
+    ] = False,
     decision: Annotated[
         str,
         typer.Option(
-            help="Force a decision, written as this command prints it: 'int8 x1 d2-e5' runs variant int8 to exit 1, stages 0 and 1 on the"
-            " device, 2 to 4 on the edge and the rest in the cloud [default: the policy decides]."
+            help=(
+                "Force a decision, written as this command prints it: 'int8 x1 d2-e5' runs variant"
+                " int8 to exit 1, stages 0 and 1 on the device, 2 to 4 on the edge and the rest in"
+                " the cloud [default: the policy decides]."
+            )
         ),
     ] = "",
     deadline: Annotated[
         float | None,
-        typer.Option(min=0.001, show_default=False, help="Hard deadline in seconds [default: the site's latency SLO and timeout]."),
+        typer.Option(
+            min=0.001,
+            show_default=False,
+            help="Hard deadline in seconds [default: the site's latency SLO and timeout].",
+        ),
     ] = None,
-    index: Annotated[int, typer.Option(min=0, help="Index of the example in an .npz file, from 0.")] = 0,
+    index: Annotated[
+        int, typer.Option(min=0, help="Index of the example in an .npz file, from 0.")
+    ] = 0,
     ink: Annotated[
         bool | None,
         typer.Option(
             "--ink/--no-ink",
-            help="Prepare the image as a drawing of a digit: bright ink on dark, cropped to the ink, and smoothed [default: only for"
-            " models of the data set digits].",
+            help=(
+                "Prepare the image as a drawing of a digit: bright ink on dark, cropped to the"
+                " ink, and smoothed [default: only for models of the data set digits]."
+            ),
             show_default=False,
         ),
     ] = None,
-    output: Annotated[Path | None, typer.Option(help="Save the output tensors to this .npz file [default: none].")] = None,
+    output: Annotated[
+        Path | None, typer.Option(help="Save the output tensors to this .npz file [default: none].")
+    ] = None,
     rate: Annotated[
         float | None,
-        typer.Option(min=0.001, help="Requests per second, with Poisson arrivals [default: one request]."),
+        typer.Option(
+            min=0.001, help="Requests per second, with Poisson arrivals [default: one request]."
+        ),
     ] = None,
     count: Annotated[
         int | None,
-        typer.Option(min=1, help="Number of requests [default: 2000 with --rate, and all frames of a video].", show_default=False),
+        typer.Option(
+            min=1,
+            help="Number of requests [default: 2000 with --rate, and all frames of a video].",
+            show_default=False,
+        ),
     ] = None,
     is_live: Annotated[
         bool | None,
         typer.Option(
             "--live/--recording",
-            help="Follow a live video's newest frames, or process every frame of a recording [default: detected].",
+            help=(
+                "Follow a live video's newest frames, or process every frame of a recording"
+                " [default: detected]."
+            ),
             show_default=False,
         ),
     ] = None,
@@ -89,10 +131,11 @@ def command(
 ) -> None:
     """Send an image, arrays or a video to a running site.
 
-    Prints the prediction, the decision and a latency breakdown; with --rate, misses and latencies.  Exit code 1 if there is no response.
+    Prints the prediction, the decision and a latency breakdown; with --rate, misses and latencies.
+    Exit code 1 if there is no response.
 
-    A video gives one JSON line for each frame, and needs the extra `video`.  For a stream or a camera, frames are dropped while the last
-    one is in flight, and a lost connection is reopened.
+    A video gives one JSON line for each frame, and needs the extra `video`. For a stream or a
+    camera, frames are dropped while the last one is in flight, and a lost connection is reopened.
     """
     from drlctl.client.client import Client
     from drlctl.client.responses import RequestFailed
@@ -112,16 +155,24 @@ def command(
         fresh=fresh,
     )
     if rate is not None and output is not None:
-        raise typer.BadParameter("--rate saves no responses; leave out one of the two", param_hint="--output")
+        raise typer.BadParameter(
+            "--rate saves no responses; leave out one of the two", param_hint="--output"
+        )
     options["tensors"] = output is not None
     with Client(address) as client:
         # `_print_frames` and `_summarise` end the command.
         if is_video(data) or Path(data).is_dir() or is_live is not None:
             if rate is not None or output is not None:
-                raise typer.BadParameter("--rate and --output are for a single input, not for a video or folder")
+                raise typer.BadParameter(
+                    "--rate and --output are for a single input, not for a video or folder"
+                )
             _print_frames(client, data, options, count, is_live)
         if rate is not None:
-            _summarise(client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options), count or DEFAULT_COUNT, as_json)
+            _summarise(
+                client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options),
+                count or DEFAULT_COUNT,
+                as_json,
+            )
         try:
             response = client.infer(Path(data), **options)
         except RequestFailed as exc:
@@ -135,7 +186,9 @@ def command(
     raise typer.Exit(0 if response.outcome.status in ANSWERED else 1)
 
 
-def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None) -> NoReturn:
+def _print_frames(
+    client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None
+) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
     from drlctl.frontends.video import answer_frames
     from drlctl.runtime.host.logs import configure
@@ -144,17 +197,32 @@ def _print_frames(client: Client, source: str, options: RequestOptions, count: i
     configure()
     totals = Counter[str]()
     num_late = 0
-    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options, is_live)) as lines:
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        contextlib.closing(answer_frames(client, source, options, is_live)) as lines,
+    ):
         for line in itertools.islice(lines, count):
             print_line(line)
-            totals["failed" if line["status"] not in ANSWERED else "computed" if line["reused"] == "no" else "reused"] += 1
+            totals[
+                "failed"
+                if line["status"] not in ANSWERED
+                else "computed"
+                if line["reused"] == "no"
+                else "reused"
+            ] += 1
             num_late += line["status"] == "late"
-    note(f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} failed; {num_late} late")
+    note(
+        f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused,"
+        f" {totals['failed']} failed; {num_late} late"
+    )
     raise typer.Exit(1 if totals["failed"] else 0)
 
 
 def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
-    """Write the tensors in the format of numpy.savez.  That function itself takes names as keywords, and so rejects some names."""
+    """Write the tensors in the format of numpy.savez.
+
+    That function itself takes names as keywords, and so rejects some names.
+    """
     import numpy as np
 
     with zipfile.ZipFile(path, "w") as archive:
@@ -181,7 +249,9 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoRetu
     if as_json:
         print_json({"requests": number, "missed": num_missed, "p50_s": p50_s, "p95_s": p95_s})
     else:
-        latency = f"; latency: p50 {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms" if latencies_s else ""
+        latency = (
+            f"; latency: p50 {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms" if latencies_s else ""
+        )
         print_text(f"{number} requests, {num_missed} missed{latency}")
     raise typer.Exit(0 if latencies_s else 1)
 
@@ -210,7 +280,10 @@ def _format_values(tensor: np.ndarray) -> str:
     """The values of a small tensor, or the range of a large one."""
     if tensor.size > SHOWN_VALUES and (limits := _find_range(tensor)):
         return "from {:.4g} to {:.4g}".format(*limits)
-    return " ".join(f"{value:.4g}" if isinstance(value, float) else str(value) for value in tensor.flat[:SHOWN_VALUES].tolist())
+    return " ".join(
+        f"{value:.4g}" if isinstance(value, float) else str(value)
+        for value in tensor.flat[:SHOWN_VALUES].tolist()
+    )
 
 
 def _show(response: InferenceResponse) -> None:
@@ -220,24 +293,39 @@ def _show(response: InferenceResponse) -> None:
     outcome = response.outcome
     if response.prediction is not None and response.confidence is not None:
         print_text(f"prediction  {response.prediction}  (confidence {response.confidence:.1%})")
-        if others := [f"{one.name} {one.probability:.1%}" for one in response.classes[1:] if one.probability >= SHOWN_FROM]:
+        if others := [
+            f"{one.name} {one.probability:.1%}"
+            for one in response.classes[1:]
+            if one.probability >= SHOWN_FROM
+        ]:
             print_text(f"others      {', '.join(others)}")
     elif outcome.status not in ANSWERED:
         print_text(f"failed      {outcome.status}: {outcome.message}")
     elif response.classes:
-        print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in response.classes)}")
+        print_text(
+            "labels"
+            f"      {', '.join(f'{one.name} {one.probability:.1%}' for one in response.classes)}"
+        )
     for one in response.objects[:SHOWN_OBJECTS]:
         corners = " ".join(f"{corner:.0f}" for corner in one.corners)
         print_text(f"object      {one.name}  (confidence {one.probability:.1%})  at {corners}")
     if len(response.objects) > SHOWN_OBJECTS:
-        print_text(f"others      {len(response.objects) - SHOWN_OBJECTS} objects; --json has them all")
+        print_text(
+            f"others      {len(response.objects) - SHOWN_OBJECTS} objects; --json has them all"
+        )
     # A classifier's only output is left out, because its classes are printed above.
-    for name, tensor in response.tensors.items() if response.prediction is None or len(response.tensors) > 1 else ():
-        print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}")
+    for name, tensor in (
+        response.tensors.items() if response.prediction is None or len(response.tensors) > 1 else ()
+    ):
+        print_text(
+            f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}"
+        )
     for left_out in response.notes:
         print_text(f"note        {left_out}")
     if response.produced_by:
-        print_text(f"produced by {response.produced_by}  ({'exact' if response.exact else 'not exact'})")
+        print_text(
+            f"produced by {response.produced_by}  ({'exact' if response.exact else 'not exact'})"
+        )
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
@@ -245,14 +333,22 @@ def _show(response: InferenceResponse) -> None:
     if response.computed_on:
         print_text(f"ran on      {response.computed_on}")
     remark = "  (late)" if outcome.status == "late" else ""
-    print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}")
+    print_text(
+        f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}"
+    )
     print_text(f"energy      {outcome.energy_joules * 1e3:.2f} mJ on the device (modelled)")
-    print_text(f"sent        {outcome.link_bytes[0]} bytes over the uplink, {outcome.link_bytes[1]} over the wan")
+    print_text(
+        f"sent        {outcome.link_bytes[0]} bytes over the uplink, {outcome.link_bytes[1]} over"
+        " the wan"
+    )
     if response.emulated:
-        print_text("note        tiers or links are EMULATED, so these times are not those of this host")
+        print_text(
+            "note        tiers or links are EMULATED, so these times are not those of this host"
+        )
     total_s = max(outcome.breakdown.total_s(), 1e-9)
     rows = tuple(
-        (name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s)) for name, seconds in list_latency_steps(outcome)
+        (name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s))
+        for name, seconds in list_latency_steps(outcome)
     )
     if rows:
         print_text()

@@ -37,31 +37,62 @@ def command(
         str,
         typer.Argument(
             envvar="DRLCTL_TOKEN",
-            help="As `drlctl init` or `drlctl token new` prints it [default: none; a machine that has joined needs none].",
+            help=(
+                "As `drlctl init` or `drlctl token new` prints it [default: none; a machine that"
+                " has joined needs none]."
+            ),
             show_default=False,
         ),
     ] = "",
     service: ServiceOption = False,
     image: Annotated[
         bool,
-        typer.Option("--image", help="Prepare a disk image for cloning: each copy joins on first boot. Use a token with enough uses."),
+        typer.Option(
+            "--image",
+            help=(
+                "Prepare a disk image for cloning: each copy joins on first boot. Use a token with"
+                " enough uses."
+            ),
+        ),
     ] = False,
     name: MachineNameOption = "",
     controller: Annotated[
-        str, typer.Option(metavar="HOST", help="Name or address of the controller's host, as seen from here [default: those in the token].")
+        str,
+        typer.Option(
+            metavar="HOST",
+            help=(
+                "Name or address of the controller's host, as seen from here [default: those in"
+                " the token]."
+            ),
+        ),
     ] = "",
     address: Annotated[
         str | None,
-        typer.Option(metavar="HOST", help="Server only: name or address at which downstream nodes reach it [default: detected]."),
+        typer.Option(
+            metavar="HOST",
+            help=(
+                "Server only: name or address at which downstream nodes reach it [default:"
+                " detected]."
+            ),
+        ),
     ] = None,
     listen: Annotated[
-        str | None, typer.Option(help="Address of the node [default: tcp://0.0.0.0:7002; on a device tcp://127.0.0.1:7001].")
+        str | None,
+        typer.Option(
+            help=(
+                "Address of the node [default: tcp://0.0.0.0:7002; on a device"
+                " tcp://127.0.0.1:7001]."
+            )
+        ),
     ] = None,
     http: Annotated[
         str | None,
         typer.Option(
-            help="HOST:PORT for /metrics, health checks and, on a device, inference requests; '' for none. Other hosts need HTTPS and the"
-            " token [default: on a device 127.0.0.1:8000, else none]."
+            help=(
+                "HOST:PORT for /metrics, health checks and, on a device, inference requests; ''"
+                " for none. Other hosts need HTTPS and the token [default: on a device"
+                " 127.0.0.1:8000, else none]."
+            )
         ),
     ] = None,
     provider: ProviderOption = None,
@@ -74,18 +105,25 @@ def command(
     train_on: TrainOnOption = None,
     folder: Annotated[
         Path | None,
-        typer.Option(help="Folder for its keys, settings and models [default: $DRLCTL_MACHINE or ~/.local/share/drlctl/machine]."),
+        typer.Option(
+            help=(
+                "Folder for its keys, settings and models [default: $DRLCTL_MACHINE or"
+                " ~/.local/share/drlctl/machine]."
+            )
+        ),
     ] = None,
     exit_with_parent: ExitWithParentOption = False,
 ) -> None:
     """Join this machine to a site, and run its node.
 
-    The machine creates a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
-    and its options, so later `drlctl join` alone starts it, even while the controller is down.  A device needs no inbound port.
+    The machine creates a key, and gets its settings, the keys of its peers, the models and the
+    policy from the controller. It keeps them and its options, so later `drlctl join` alone starts
+    it, even while the controller is down. A device needs no inbound port.
 
     With a client or trainer token, it only creates your key, and exits.
 
-    With --data, a device trains on these data in the jobs that a trainer of the site has signed.  `--data ''` ends that.
+    With --data, a device trains on these data in the jobs that a trainer of the site has signed.
+    `--data ''` ends that.
     """
     import_for_good("drlctl.operate.joined_node")
     from msgspec.structs import replace
@@ -108,9 +146,11 @@ def command(
         check_host(host)
     if service and not image:
         services.check_systemd()
-    if token and decode_token(token).tier in TIERS:  # the others are tokens of people, who may use any system
+    # The others are tokens of people, who may use any system.
+    if token and decode_token(token).tier in TIERS:
         require_posix()
-    # None keeps a saved option.  For data, networks and policies, a lone '' gives an empty collection, which clears it.
+    # None keeps a saved option. For data, networks and policies, a lone '' gives an empty
+    # collection, which clears it.
     given = NodeOptions(
         listen=listen,
         http=http,
@@ -127,10 +167,19 @@ def command(
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
         decode_token(token)  # only a check: it raises for a missing or invalid token
-        save_first_boot(folder, FirstBoot(token, name and choose_machine_name(name), controller, given))
-        note("each copy joins when its service or `drlctl join` next starts; switch this machine off, and copy its card")
+        save_first_boot(
+            folder, FirstBoot(token, name and choose_machine_name(name), controller, given)
+        )
+        note(
+            "each copy joins when its service or `drlctl join` next starts; switch this machine"
+            " off, and copy its card"
+        )
     else:
-        machine = _enrol(folder, FirstBoot(token, name, controller, given), needs_node=service or given != NodeOptions())
+        machine = _enrol(
+            folder,
+            FirstBoot(token, name, controller, given),
+            needs_node=service or given != NodeOptions(),
+        )
         if machine.is_person:
             return
         if not service:  # the usual case: run the node here, until it is stopped
@@ -152,8 +201,10 @@ def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
 def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     """Join if there is a token, save the new options, and print the machine's place in the site.
 
-    Without a token in `given`, the arguments that `drlctl join --image` has kept apply too.  Given options override kept ones.
-    `needs_node`: whether an argument makes sense only for a node, so that a person's token is an error.
+    Without a token in `given`, the arguments that `drlctl join --image` has kept apply too. Given
+    options override kept ones.
+    `needs_node`: whether an argument makes sense only for a node, so that a person's token is an
+    error.
     """
     from msgspec.structs import replace
 
@@ -167,28 +218,45 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     token = given.token or kept.token
     known: Machine | None
     if token:
-        known = join(folder, decode_token(token), given.name or kept.name, given.controller or kept.controller)
+        known = join(
+            folder,
+            decode_token(token),
+            given.name or kept.name,
+            given.controller or kept.controller,
+        )
     else:
         known = read_machine(folder)
     if known is None:
         raise InvalidInput(
-            f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"
+            f"{folder} has no machine.json, so this machine has not joined a site: give the token"
+            " that `drlctl token new` prints"
         )
     name = known.membership.name
-    if given.name not in ("", name, re.sub(r"-\d+$", "", name)):  # the controller numbers equal names
+    # The controller numbers equal names.
+    if given.name not in ("", name, re.sub(r"-\d+$", "", name)):
         raise InvalidInput(
-            f"{folder} has joined as {name}, but --name is {given.name}; on a copy of a card, delete that folder and join with a new token"
+            f"{folder} has joined as {name}, but --name is {given.name}; on a copy of a card,"
+            " delete that folder and join with a new token"
         )
     options = known.options.override(kept.options).override(given.options)
-    machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
+    machine = replace(
+        known, options=options, controller_host=given.controller or known.controller_host
+    )
     if needs_node or not machine.is_person:
-        make_node_config(folder, machine)  # only a check: invalid options raise before they are saved
+        # Only a check: invalid options raise before they are saved.
+        make_node_config(folder, machine)
     pages = configure_pages(folder, machine)
     if machine != read_machine(folder):
         save_machine(folder, machine)
     with contextlib.suppress(OSError):
         (folder / FIRST_BOOT_NAME).unlink()
-    note(f"this machine is the site's {machine.membership.tier} {machine.membership.name}; its controller is at {machine.controller_host}")
+    note(
+        f"this machine is the site's {machine.membership.tier} {machine.membership.name}; its"
+        f" controller is at {machine.controller_host}"
+    )
     if pages is not None and machine.membership.tier == "device":
-        note(f"when it has loaded its models, it takes requests at http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer")
+        note(
+            "when it has loaded its models, it takes requests at"
+            f" http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer"
+        )
     return machine

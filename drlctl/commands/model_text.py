@@ -1,4 +1,7 @@
-"""The output of `drlctl models` as text.  The commands import it when they run, so that `drlctl --help` stays quick."""
+"""The output of `drlctl models` as text.
+
+The commands import it when they run, so that `drlctl --help` stays quick.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,10 @@ PLOT_ROWS, PLOT_COLUMNS = 10, 50
 
 
 def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
-    """Print a model that was built.  `with_exits`: also how the requests of each variant leave at its exits."""
+    """Print a model that was built.
+
+    `with_exits`: also how the requests of each variant leave at its exits.
+    """
     _print_heading(built)
     _print_variants(built, wide)
     for variant, figures in built.variants.items() if with_exits else ():
@@ -40,7 +46,10 @@ def print_compressed(built: Built, wide: bool) -> None:
     print_text()
     print_text("ms of each stage")
     stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
-    rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
+    rows = tuple(
+        (name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s))
+        for name, variant in built.variants.items()
+    )
     print_table(("variant", *stages), rows, wide=wide)
     _print_lossy_choices(built, wide)
 
@@ -51,10 +60,15 @@ def print_added(built: Built, wide: bool) -> None:
     _print_site_config(built, wide)
     _print_variants(built, wide)
     print_text()
-    print_text("difference: the largest deviation of any output value from the original model, at any partition point")
+    print_text(
+        "difference: the largest deviation of any output value from the original model, at any"
+        " partition point"
+    )
     _print_lossy_choices(built, wide)
     _print_remarks(built)
-    print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
+    print_text(
+        f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site"
+    )
     if is_installed("train"):
         print_text(f"next: drlctl train --model {built.name}")
     else:
@@ -78,7 +92,10 @@ def _print_remarks(built: Built) -> None:
     for note in built.notes:
         print_text(f"note: {note}")
     if any(setting.origin == ASSUMED for setting in built.settings):
-        print_text("note: check the assumed settings; drlctl cannot verify that they match the model's training")
+        print_text(
+            "note: check the assumed settings; drlctl cannot verify that they match the model's"
+            " training"
+        )
     for warning in built.warnings:
         print_text(f"warning: {warning}")
 
@@ -89,47 +106,109 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
         return
     full = built.variants[built.full_variant]
     full_ms = 1e3 * (sum(full.stage_reference_s) + full.head_reference_s[-1])
-    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy}
-    rows = [(built.full_variant, "exact", "-", accuracies.get(built.full_variant, "-"), f"{full_ms:.1f}", "0%")]
+    accuracies = {
+        name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy
+    }
+    rows = [
+        (
+            built.full_variant,
+            "exact",
+            "-",
+            accuracies.get(built.full_variant, "-"),
+            f"{full_ms:.1f}",
+            "0%",
+        )
+    ]
     points = {built.full_variant: (full_ms, 1.0)}
-    shown = {name: each for name, each in built.lossy_choices.items() if wide or len(each.techniques) == 1}
+    shown = {
+        name: each
+        for name, each in built.lossy_choices.items()
+        if wide or len(each.techniques) == 1
+    }
     for name, each in sorted(shown.items(), key=lambda item: -item[1].agreement):
         time_ms = full_ms * (1 - each.saved_time)
         agreement = f"{each.agreement:.1%}" if each.num_examples else "-"
-        rows.append((name, agreement, str(each.num_examples), accuracies.get(name, "-"), f"{time_ms:.1f}", f"{each.saved_traffic:.0%}"))
+        rows.append(
+            (
+                name,
+                agreement,
+                str(each.num_examples),
+                accuracies.get(name, "-"),
+                f"{time_ms:.1f}",
+                f"{each.saved_traffic:.0%}",
+            )
+        )
         if each.saved_time and not each.flaw:
             points[name] = time_ms, each.agreement
+
     print_text()
-    print_table(("technique", "agreement", "examples", "accuracy", "ms", "bytes saved"), rows, wide=wide)
+    print_table(
+        ("technique", "agreement", "examples", "accuracy", "ms", "bytes saved"), rows, wide=wide
+    )
     print_text()
     if len(points) > 1:
         _plot_agreement(points)
-    print_text(f"agreement: with the full model; a prediction disagrees if it has {KINDS[built.prediction_type].change}")
-    print_text("examples: empty predictions, and one that most examples share, count only if the technique changes them")
+
+    print_text(
+        "agreement: with the full model; a prediction disagrees if it has"
+        f" {KINDS[built.prediction_type].change}"
+    )
+    print_text(
+        "examples: empty predictions, and one that most examples share, count only if the"
+        " technique changes them"
+    )
     if num_combined := len(built.lossy_choices) - len(shown):
-        print_text(f"{num_combined} combinations of these were measured too, and --wide shows them; no other combination is used")
+        print_text(
+            f"{num_combined} combinations of these were measured too, and --wide shows them; no"
+            " other combination is used"
+        )
+
     for name, each in shown.items():
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
+
     print_text()
-    print_text("Responses are exact unless you enable lossy optimisations, with an option of up, init or release.")
+    print_text(
+        "Responses are exact unless you enable lossy optimisations, with an option of up, init or"
+        " release."
+    )
     print_text("To degrade only the responses that would be late:  --degrade")
     if built.prediction_type == CLASS:
-        print_text("To let cheap predictions answer whenever they are safe enough:  --set lossy.agreement=0.99")
-    example = max(shown.values(), key=lambda each: (bool(each.saved_time), each.agreement)).techniques[0]
+        print_text(
+            "To let cheap predictions answer whenever they are safe enough:  --set"
+            " lossy.agreement=0.99"
+        )
+
+    example = max(
+        shown.values(), key=lambda each: (bool(each.saved_time), each.agreement)
+    ).techniques[0]
     print_text(f"To allow a technique at any time:  --set 'lossy.always=[\"{example}\"]'")
     print_text()
 
 
 def _plot_agreement(points: dict[str, tuple[float, float]]) -> None:
-    """Print a scatter plot.  `points`: name -> (milliseconds, agreement).  The names of a row's points follow it, from left to right."""
+    """Print a scatter plot.
+
+    `points`: name -> (milliseconds, agreement). The names of a row's points follow it, from left to
+    right.
+    """
     longest_ms = max(time_ms for time_ms, _ in points.values())
-    step = max(1, math.ceil(100 * (1 - min(agreement for _, agreement in points.values())) / PLOT_ROWS)) / 100
+    step = (
+        max(
+            1, math.ceil(100 * (1 - min(agreement for _, agreement in points.values())) / PLOT_ROWS)
+        )
+        / 100
+    )
     for row in range(PLOT_ROWS + 1):
-        names = [name for name in sorted(points, key=points.__getitem__) if round((1 - points[name][1]) / step) == row]
+        names = [
+            name
+            for name in sorted(points, key=points.__getitem__)
+            if round((1 - points[name][1]) / step) == row
+        ]
         columns = {round(PLOT_COLUMNS * points[name][0] / longest_ms) for name in names}
         marks = "".join("*" if column in columns else " " for column in range(PLOT_COLUMNS + 1))
         print_text(f"{1 - row * step:4.0%} |{marks.rstrip()} {', '.join(names)}".rstrip())
+
     print_text(f"     +{'-' * (PLOT_COLUMNS + 1)}")
     print_text(f"      0{longest_ms:{PLOT_COLUMNS}.1f} ms")
     print_text()
@@ -149,7 +228,16 @@ def _print_variants(built: Built, wide: bool) -> None:
     """Print a table of the variants."""
     rows = tuple(_format_variant_row(variant, report) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
-    header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
+    header = (
+        "variant",
+        "test accuracy",
+        "difference",
+        "ms",
+        "parameters",
+        "MFLOPs",
+        "on disk kB",
+        *(["loaded MB"] if loaded else []),
+    )
     print_table(header, rows, wide=wide)
 
 
@@ -167,33 +255,54 @@ def _format_variant_row(variant: str, report: VariantReport) -> tuple[str, ...]:
     )
 
 
-def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
+def _print_exits(
+    variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool
+) -> None:
     print_text()
     print_text(f"variant {variant}")
     sure = report.confidence
     thresholds = [f"{threshold:.4f}" for threshold in sure.thresholds] if sure else []
     shares = [f"{share:.1%}" for share in sure.shares] if sure else ["100.0%"]
     cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
-    rows = tuple((str(exit), str(end), f"{right:.1%}", below, share) for exit, (end, right, below, share) in enumerate(cells))
+    rows = tuple(
+        (str(exit), str(end), f"{right:.1%}", below, share)
+        for exit, (end, right, below, share) in enumerate(cells)
+    )
     header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
     print_table(header, rows, wide=wide)
     if sure:
-        print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {describe_saving(sure.saved_fraction, 'the time')}")
+        print_text(
+            f"with the first confident exit: accuracy {sure.accuracy:.1%},"
+            f" {describe_saving(sure.saved_fraction, 'the time')}"
+        )
 
 
 def print_entry(entry: Entry, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
-    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else 'added as a folder'})")
-    print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _get_inputs(entry).items())}")
+    print_text(
+        f"model     {entry.name}"
+        f"  ({spec.factory or spec.graph if spec is not None else 'added as a folder'})"
+    )
+    print_text(
+        "request"
+        f"   {', '.join(f'{name} {_describe(one)}' for name, one in _get_inputs(entry).items())}"
+    )
     if spec is not None:
         print_text(f"training  {_describe_training(spec)}")
     if entry.manifest is None:
-        print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` partitions it")
+        print_text(
+            f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split"
+            f" {entry.name}` partitions it"
+        )
         return
+
     print_text(f"version   {entry.version}")
     print_text(f"built     {entry.directory}")
-    print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
+    print_text(
+        f"stages    {entry.manifest.num_stages}, exits after"
+        f" {', '.join(str(end) for end in entry.manifest.exit_ends)}"
+    )
     built = report(Path(entry.directory or ""))
     _print_site_config(built, wide)
     _print_remarks(built)
@@ -211,7 +320,9 @@ def _describe_training(spec: ModelSpec) -> str:
     return f"none; {measured} measured on {spec.dataset}"
 
 
-def _show_variant(name: str, variant: VariantInfo, accuracy: tuple[float, ...], manifest: Manifest, wide: bool) -> None:
+def _show_variant(
+    name: str, variant: VariantInfo, accuracy: tuple[float, ...], manifest: Manifest, wide: bool
+) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
     rows = []
@@ -220,10 +331,24 @@ def _show_variant(name: str, variant: VariantInfo, accuracy: tuple[float, ...], 
             seconds = f"{variant.stage_reference_s[number] * 1e3:.3f}"
         else:
             seconds = ""
+
         leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
-        exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
-        rows.append((str(number), f"{variant.count_cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
-    print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors")
+        exits = " ".join(
+            f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving
+        )
+        rows.append(
+            (
+                str(number),
+                f"{variant.count_cut_bytes(number):,}",
+                seconds,
+                exits,
+                " ".join(_describe(spec) for spec in specs),
+            )
+        )
+
+    print_table(
+        ("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors"
+    )
 
 
 def _format_model_row(entry: Entry) -> tuple[str, ...]:
@@ -254,8 +379,17 @@ def _describe(spec: TensorSpec) -> str:
 def _format_cut_row(cut: Cut) -> tuple[str, ...]:
     number = "-" if cut.stages is None else str(cut.stages)
     exits = ",".join(str(exit) for exit in cut.exits)
-    tensors = " ".join(f"{name}:{_describe(spec)}" for name, spec in zip(cut.tensors, cut.specs, strict=True))
-    return number, f"{cut.num_bytes:,}", str(cut.position), f"{cut.flops_fraction:.1%}", exits, tensors
+    tensors = " ".join(
+        f"{name}:{_describe(spec)}" for name, spec in zip(cut.tensors, cut.specs, strict=True)
+    )
+    return (
+        number,
+        f"{cut.num_bytes:,}",
+        str(cut.position),
+        f"{cut.flops_fraction:.1%}",
+        exits,
+        tensors,
+    )
 
 
 def print_list(entries: list[Entry], wide: bool) -> None:
@@ -269,9 +403,15 @@ def print_split(split: Split, wide: bool, *, every: bool) -> None:
     chosen = [cut for cut in split.cuts if cut.stages is not None]
     shown = split.cuts if every else chosen
     exits = ", ".join(f"exit {exit} after {end}" for exit, end in enumerate(split.exit_ends))
-    print_text(f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters, {len(chosen) - 1} stages ({exits})")
+    print_text(
+        f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters,"
+        f" {len(chosen) - 1} stages ({exits})"
+    )
     print_text()
     header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
     print_table(header, (_format_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
     print_text()
-    print_text(f"{len(split.cuts)} possible partition points, {len(chosen)} chosen; 0 is the input, and the final head follows the last")
+    print_text(
+        f"{len(split.cuts)} possible partition points, {len(chosen)} chosen; 0 is the input, and"
+        " the final head follows the last"
+    )

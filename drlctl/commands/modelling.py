@@ -7,37 +7,79 @@ from typing import Annotated, Any
 
 import typer
 
-from drlctl.commands.options import JsonOption, WideOption, find_given_options, read_classes, split_names
+from drlctl.commands.options import (
+    JsonOption,
+    WideOption,
+    find_given_options,
+    read_classes,
+    split_names,
+)
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine, print_json
 from drlctl.runtime.errors import InvalidConfig
 
 NameOption = Annotated[
-    str, typer.Option(help="Name of the model in scenarios and commands [default: a trained network's own, else ARCHITECTURE@FOLDER].")
+    str,
+    typer.Option(
+        help=(
+            "Name of the model in scenarios and commands [default: a trained network's own, else"
+            " ARCHITECTURE@FOLDER]."
+        )
+    ),
 ]
 WeightsOption = Annotated[
-    str, typer.Option(help="Weights of the factory's network: safetensors, or a state dict of torch.save [default: none].")
+    str,
+    typer.Option(
+        help=(
+            "Weights of the factory's network: safetensors, or a state dict of torch.save"
+            " [default: none]."
+        )
+    ),
 ]
 ResizeOption = Annotated[
     int | None,
-    typer.Option(min=1, help="Shorter side of images before the crop [default: as published, else the input's; 8/7 of it to fine-tune]."),
+    typer.Option(
+        min=1,
+        help=(
+            "Shorter side of images before the crop [default: as published, else the input's; 8/7"
+            " of it to fine-tune]."
+        ),
+    ),
 ]
 MeanOption = Annotated[
-    str, typer.Option(help="Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0 for grey].")
+    str,
+    typer.Option(
+        help=(
+            "Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0"
+            " for grey]."
+        )
+    ),
 ]
-StdOption = Annotated[str, typer.Option(help="Standard deviation of each channel [default: as published, else ImageNet's; 1 for grey].")]
+StdOption = Annotated[
+    str,
+    typer.Option(
+        help=(
+            "Standard deviation of each channel [default: as published, else ImageNet's; 1 for"
+            " grey]."
+        )
+    ),
+]
 VariantsOption = Annotated[
     str,
     typer.Option(
-        help="Variants, such as fp32,int8,int8-160,pruned+int8; an unknown name lists all [default: fp32; with examples, `add` also makes"
-        " int8 and lower resolutions]."
+        help=(
+            "Variants, such as fp32,int8,int8-160,pruned+int8; an unknown name lists all [default:"
+            " fp32; with examples, `add` also makes int8 and lower resolutions]."
+        )
     ),
 ]
 
 
 def _make_setting(text: str, *names: str, **limits: float) -> Any:
     """An option whose default comes from the model's configuration, or is assumed."""
-    return typer.Option(*names, help=f"{text} [default: as published or assumed].", show_default=False, **limits)  # type: ignore[arg-type]
+    return typer.Option(
+        *names, help=f"{text} [default: as published or assumed].", show_default=False, **limits
+    )  # type: ignore[arg-type]
 
 
 def add_command(
@@ -45,74 +87,138 @@ def add_command(
     target: Annotated[
         str,
         typer.Argument(
-            help="An ONNX file, hf://OWNER/NAME for the Hugging Face hub, a built model's folder, or package.module:factory; the current"
-            " folder is searched too."
+            help=(
+                "An ONNX file, hf://OWNER/NAME for the Hugging Face hub, a built model's folder,"
+                " or package.module:factory; the current folder is searched too."
+            )
         ),
     ],
     data: Annotated[
         str,
         typer.Option(
-            help="Labelled data: images or WAV files in one folder per class, or arrays in an .npz file. The accuracy is"
-            " measured [default: none]."
+            help=(
+                "Labelled data: images or WAV files in one folder per class, or arrays in an .npz"
+                " file. The accuracy is measured [default: none]."
+            )
         ),
     ] = "",
     unlabelled: Annotated[
         str,
         typer.Option(
-            help="Unlabelled data: a folder of images or WAV files, a .txt file with one text on each line, or arrays in an .npz file."
-            " Lossy optimisations are tested on them [default: none]."
+            help=(
+                "Unlabelled data: a folder of images or WAV files, a .txt file with one text on"
+                " each line, or arrays in an .npz file. Lossy optimisations are tested on them"
+                " [default: none]."
+            )
         ),
     ] = "",
     example: Annotated[
-        str, typer.Option(help="Example inputs in an .npz, .npy or .txt file, only for partition points and timings [default: none].")
+        str,
+        typer.Option(
+            help=(
+                "Example inputs in an .npz, .npy or .txt file, only for partition points and"
+                " timings [default: none]."
+            )
+        ),
     ] = "",
     shape: Annotated[
         str,
         typer.Option(
             "--input",
-            help="Shape of a typical input, batch first; several like 1x16,mask=1x16:int64 [default: that of the data or the ONNX file;"
-            " 1x3x224x224 for images].",
+            help=(
+                "Shape of a typical input, batch first; several like 1x16,mask=1x16:int64"
+                " [default: that of the data or the ONNX file; 1x3x224x224 for images]."
+            ),
         ),
     ] = "",
-    dtype: Annotated[str, typer.Option(help="Data type of a factory's first input: float32, int64, ...")] = "float32",
+    dtype: Annotated[
+        str, typer.Option(help="Data type of a factory's first input: float32, int64, ...")
+    ] = "float32",
     weights: WeightsOption = "",
     fit: Annotated[
-        str | None, _make_setting("How images are fitted to the input size: crop, stretch, letterbox, or pad (right and bottom)")
+        str | None,
+        _make_setting(
+            "How images are fitted to the input size: crop, stretch, letterbox, or pad (right and"
+            " bottom)"
+        ),
     ] = None,
     resize: ResizeOption = None,
-    padding: Annotated[int | None, _make_setting("Grey level of the padding", min=0, max=255)] = None,
+    padding: Annotated[
+        int | None, _make_setting("Grey level of the padding", min=0, max=255)
+    ] = None,
     interpolation: Annotated[
         str | None,
-        _make_setting("Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes large JPEG files smaller"),
+        _make_setting(
+            "Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes"
+            " large JPEG files smaller"
+        ),
     ] = None,
-    bgr: Annotated[bool | None, _make_setting("Channel order: BGR, as in OpenCV, or RGB", "--bgr/--rgb")] = None,
-    scale: Annotated[float | None, _make_setting("Scale of pixel values (0..255) before --mean and --std; usually 1/255 or 1")] = None,
+    bgr: Annotated[
+        bool | None, _make_setting("Channel order: BGR, as in OpenCV, or RGB", "--bgr/--rgb")
+    ] = None,
+    scale: Annotated[
+        float | None,
+        _make_setting("Scale of pixel values (0..255) before --mean and --std; usually 1/255 or 1"),
+    ] = None,
     mean: MeanOption = "",
     std: StdOption = "",
-    sampling_rate: Annotated[int | None, _make_setting("Sampling rate of the network's audio input, in Hz", min=1)] = None,
+    sampling_rate: Annotated[
+        int | None, _make_setting("Sampling rate of the network's audio input, in Hz", min=1)
+    ] = None,
     standardise: Annotated[
-        bool | None, _make_setting("Normalise each audio clip to zero mean and unit variance", "--standardise/--no-standardise")
+        bool | None,
+        _make_setting(
+            "Normalise each audio clip to zero mean and unit variance",
+            "--standardise/--no-standardise",
+        ),
     ] = None,
     prediction_type: Annotated[
-        str | None, _make_setting("Prediction type: class, labels (multi-label), boxes, map, sequence, embedding or tensors")
+        str | None,
+        _make_setting(
+            "Prediction type: class, labels (multi-label), boxes, map, sequence, embedding or"
+            " tensors"
+        ),
     ] = None,
-    output: Annotated[str | None, _make_setting("Name of the output that has the prediction; for boxes several, like scores,boxes")] = None,
-    scores: Annotated[str | None, _make_setting("What a classifier returns: logits or probabilities")] = None,
-    classes: Annotated[Path | None, _make_setting("Text file with the names of the classes, one per line")] = None,
+    output: Annotated[
+        str | None,
+        _make_setting(
+            "Name of the output that has the prediction; for boxes several, like scores,boxes"
+        ),
+    ] = None,
+    scores: Annotated[
+        str | None, _make_setting("What a classifier returns: logits or probabilities")
+    ] = None,
+    classes: Annotated[
+        Path | None, _make_setting("Text file with the names of the classes, one per line")
+    ] = None,
     boxes: Annotated[
-        str | None, _make_setting("Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown name lists all")
+        str | None,
+        _make_setting(
+            "Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown"
+            " name lists all"
+        ),
     ] = None,
-    min_confidence: Annotated[float | None, _make_setting("Confidence threshold for detections", min=0, max=1)] = None,
-    max_overlap: Annotated[float | None, _make_setting("IoU threshold of non-maximum suppression", min=0, max=1)] = None,
+    min_confidence: Annotated[
+        float | None, _make_setting("Confidence threshold for detections", min=0, max=1)
+    ] = None,
+    max_overlap: Annotated[
+        float | None, _make_setting("IoU threshold of non-maximum suppression", min=0, max=1)
+    ] = None,
     exits: Annotated[
-        bool, typer.Option("--exits/--no-exits", help="The outputs are early exits and the last one, the shallowest first.")
+        bool,
+        typer.Option(
+            "--exits/--no-exits",
+            help="The outputs are early exits and the last one, the shallowest first.",
+        ),
     ] = False,
     variants: VariantsOption = "",
     variant: Annotated[
         list[str] | None,
         typer.Option(
-            help="Another model as a further variant: NAME=FILE.onnx, or NAME=MODEL for one that you have added."
-            " May be repeated [default: none]."
+            help=(
+                "Another model as a further variant: NAME=FILE.onnx, or NAME=MODEL for one that"
+                " you have added. May be repeated [default: none]."
+            )
         ),
     ] = None,
     epochs: Annotated[int, typer.Option(min=0, help="Epochs of fine-tuning on --data.")] = 0,
@@ -122,9 +228,10 @@ def add_command(
 ) -> None:
     """Add your own trained network.
 
-    The network is split into stages, quantised and profiled, but not trained.  Each partition point is verified against your
-    original model.  Preprocessing and the meaning of the outputs come from the options, else from the model's configuration and
-    metadata, else they are assumed.  The command prints each setting with its origin.
+    The network is split into stages, quantised and profiled, but not trained. Each partition point
+    is verified against your original model. Preprocessing and the meaning of the outputs come from
+    the options, else from the model's configuration and metadata, else they are assumed. The
+    command prints each setting with its origin.
 
     A model remembers its options, so adding it again changes only those that you give.
     """
@@ -182,39 +289,77 @@ def build_command(
     target: Annotated[
         str,
         typer.Argument(
-            help="An architecture of the zoo, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
+            help=(
+                "An architecture of the zoo, or package.module:factory; the current folder is"
+                " searched too."
+            ),
+            autocompletion=complete_model,
         ),
     ],
-    data: Annotated[str, typer.Option(help="Training data: a folder of images, or digits [default: the zoo model's own].")] = "",
+    data: Annotated[
+        str,
+        typer.Option(
+            help="Training data: a folder of images, or digits [default: the zoo model's own]."
+        ),
+    ] = "",
     weights: WeightsOption = "",
     freeze: Annotated[
         float | None,
         typer.Option(
-            min=0, max=1, show_default=False, help="Fraction of the pretrained network to freeze, counted from its input [default: 0.5]."
+            min=0,
+            max=1,
+            show_default=False,
+            help=(
+                "Fraction of the pretrained network to freeze, counted from its input [default:"
+                " 0.5]."
+            ),
         ),
     ] = None,
-    exits: Annotated[int, typer.Option(min=0, help="Number of early exits to add, spread evenly over the operations.")] = 0,
+    exits: Annotated[
+        int,
+        typer.Option(
+            min=0, help="Number of early exits to add, spread evenly over the operations."
+        ),
+    ] = 0,
     shape: Annotated[
         str,
-        typer.Option("--input", help="Shape of the input, batch first, to which images are resized [default: the architecture's]."),
+        typer.Option(
+            "--input",
+            help=(
+                "Shape of the input, batch first, to which images are resized [default: the"
+                " architecture's]."
+            ),
+        ),
     ] = "",
     resize: ResizeOption = None,
     mean: MeanOption = "",
     std: StdOption = "",
     name: NameOption = "",
-    epochs: Annotated[int | None, typer.Option(min=1, show_default=False, help="Epochs of training [default: the architecture's].")] = None,
+    epochs: Annotated[
+        int | None,
+        typer.Option(
+            min=1, show_default=False, help="Epochs of training [default: the architecture's]."
+        ),
+    ] = None,
     variants: VariantsOption = "",
-    flip: Annotated[bool, typer.Option("--flip", help="Augment with horizontal flips, which suits photographs but not digits.")] = False,
+    flip: Annotated[
+        bool,
+        typer.Option(
+            "--flip", help="Augment with horizontal flips, which suits photographs but not digits."
+        ),
+    ] = False,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Build a model, optionally on your own data.
 
-    The network is trained, compressed, split into stages and measured.  Without --data, one of your models is rebuilt, and one of the
-    zoo if it is not built yet.  With --weights, the network is fine-tuned with a new last layer for your classes.
+    The network is trained, compressed, split into stages and measured. Without --data, one of your
+    models is rebuilt, and one of the zoo if it is not built yet. With --weights, the network is
+    fine-tuned with a new last layer for your classes.
 
-    With --exits, a request leaves at the first exit whose prediction is confident enough.  The thresholds are calibrated on the validation
-    split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
+    With --exits, a request leaves at the first exit whose prediction is confident enough. The
+    thresholds are calibrated on the validation split to save the most time for at most 0.5 points
+    of accuracy; the output has their effect on the test split.
     """
     from drlctl.commands import model_text
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
@@ -223,7 +368,10 @@ def build_command(
 
     first, further = parse_inputs(shape, "uint8") if shape else (None, {})
     if further:
-        raise InvalidConfig("--input must be one shape, like 1x3x224x224, because only a network with one input can be trained here")
+        raise InvalidConfig(
+            "--input must be one shape, like 1x3x224x224, because only a network with one input"
+            " can be trained here"
+        )
     options = ModelOptions(
         name=name,
         data=data,
@@ -234,7 +382,9 @@ def build_command(
         weights=weights,
         freeze=freeze,
         shape=first.shape if first else (),
-        settings=Settings(resize=resize, mean=_parse_numbers("--mean", mean), std=_parse_numbers("--std", std)),
+        settings=Settings(
+            resize=resize, mean=_parse_numbers("--mean", mean), std=_parse_numbers("--std", std)
+        ),
     )
     with ProgressLine() as progress:
         built = build_model(target, options, progress)
@@ -245,12 +395,30 @@ def build_command(
 
 
 def compress_command(
-    model: Annotated[str, typer.Argument(help="A trained model, as `drlctl models list` shows.", autocompletion=complete_model)],
-    variant: Annotated[str, typer.Option(help="Variant to add, such as int8, pruned or pruned+int8; an unknown name lists all.")],
+    model: Annotated[
+        str,
+        typer.Argument(
+            help="A trained model, as `drlctl models list` shows.", autocompletion=complete_model
+        ),
+    ],
+    variant: Annotated[
+        str,
+        typer.Option(
+            help="Variant to add, such as int8, pruned or pruned+int8; an unknown name lists all."
+        ),
+    ],
     flops: Annotated[
-        float | None, typer.Option(help="Share of the FLOPs that is kept, for pruned and slim [default: 0.5 and 0.25].")
+        float | None,
+        typer.Option(
+            help="Share of the FLOPs that is kept, for pruned and slim [default: 0.5 and 0.25]."
+        ),
     ] = None,
-    name: Annotated[str, typer.Option(help="Name of the result [default: MODEL; for a model of the zoo MODEL-VARIANT].")] = "",
+    name: Annotated[
+        str,
+        typer.Option(
+            help="Name of the result [default: MODEL; for a model of the zoo MODEL-VARIANT]."
+        ),
+    ] = "",
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -270,8 +438,14 @@ def compress_command(
 
 
 def _parse_numbers(option: str, text: str) -> tuple[float, ...] | None:
-    """The numbers of an option, which have commas between them; None if there are none.  Raises InvalidConfig."""
+    """The numbers of an option, which have commas between them; None if there are none.
+
+    Raises InvalidConfig.
+    """
     try:
         return tuple(float(part) for part in text.split(",") if part) or None
     except ValueError as exc:
-        raise InvalidConfig(f"{option} must be numbers with commas between them, like 0.485,0.456,0.406; got {text!r}") from exc
+        raise InvalidConfig(
+            f"{option} must be numbers with commas between them, like 0.485,0.456,0.406; got"
+            f" {text!r}"
+        ) from exc

@@ -32,10 +32,14 @@ def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
 
 
 @app.command("remove")
-def remove_command(name: Annotated[str, typer.Argument(help="One of your own models.", autocompletion=complete_model)]) -> None:
+def remove_command(
+    name: Annotated[
+        str, typer.Argument(help="One of your own models.", autocompletion=complete_model)
+    ],
+) -> None:
     """Remove one of your models, with all its versions.
 
-    Stop the nodes that serve it first.  The files from which you added it stay.
+    Stop the nodes that serve it first. The files from which you added it stay.
     """
     from drlctl.runtime.models.registry import remove
 
@@ -45,13 +49,19 @@ def remove_command(name: Annotated[str, typer.Argument(help="One of your own mod
 
 @app.command("show")
 def show_command(
-    name: Annotated[str, typer.Argument(help="A model, as `drlctl models list` shows.", autocompletion=complete_model)],
+    name: Annotated[
+        str,
+        typer.Argument(
+            help="A model, as `drlctl models list` shows.", autocompletion=complete_model
+        ),
+    ],
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show the stages, exits and variants of a model.
 
-    For each variant: the bytes at every partition point, the time of every stage, and the accuracy at every exit.
+    For each variant: the bytes at every partition point, the time of every stage, and the accuracy
+    at every exit.
     """
     from drlctl.commands import model_text
     from drlctl.workflows.modelling.models import show_model
@@ -68,25 +78,43 @@ def split_command(
     target: Annotated[
         str,
         typer.Argument(
-            help="A model, ONNX file, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
+            help=(
+                "A model, ONNX file, or package.module:factory; the current folder is searched too."
+            ),
+            autocompletion=complete_model,
         ),
     ],
     shape: Annotated[
         str,
         typer.Option(
-            "--input", help="Shape of the input, batch first, like 1x3x64x64; several like 1x16,mask=1x16:int64 [default: the model's]."
+            "--input",
+            help=(
+                "Shape of the input, batch first, like 1x3x64x64; several like"
+                " 1x16,mask=1x16:int64 [default: the model's]."
+            ),
         ),
     ] = "",
-    dtype: Annotated[str, typer.Option(help="Data type of the input: float32, uint8, ...")] = "float32",
-    max_stages: Annotated[int | None, typer.Option(min=1, help="Maximum number of stages [default: the model's, or 8].")] = None,
-    every: Annotated[bool, typer.Option("--all", help="Show every possible partition point, not only the chosen ones.")] = False,
+    dtype: Annotated[
+        str, typer.Option(help="Data type of the input: float32, uint8, ...")
+    ] = "float32",
+    max_stages: Annotated[
+        int | None,
+        typer.Option(min=1, help="Maximum number of stages [default: the model's, or 8]."),
+    ] = None,
+    every: Annotated[
+        bool,
+        typer.Option(
+            "--all", help="Show every possible partition point, not only the chosen ones."
+        ),
+    ] = False,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Find a network's partition points.
 
-    Nothing is trained or saved.  --json lists all points.  A factory is called without arguments and returns a torch.nn.Module.  Logits of
-    equal shape from different depths are exits; other outputs form one prediction.
+    Nothing is trained or saved. --json lists all points. A factory is called without arguments and
+    returns a torch.nn.Module. Logits of equal shape from different depths are exits; other outputs
+    form one prediction.
     """
     from drlctl.commands import model_text
     from drlctl.workflows.modelling.splitting import split_network

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, ModelOption, ScenarioOrSiteArgument, SetOption, WideOption
+from drlctl.commands.options import (
+    JsonOption,
+    ModelOption,
+    ScenarioOrSiteArgument,
+    SetOption,
+    WideOption,
+)
 from drlctl.commands.site_scenario import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
@@ -20,23 +26,39 @@ if TYPE_CHECKING:
 def command(
     scenario: ScenarioOrSiteArgument = "",
     site: Annotated[
-        bool, typer.Option("--site", help="Measure the machines and links of the site; run it on its controller's host.")
+        bool,
+        typer.Option(
+            "--site",
+            help="Measure the machines and links of the site; run it on its controller's host.",
+        ),
     ] = False,
     settings: SetOption = None,
     model: ModelOption = "",
     out: Annotated[
         Path | None,
-        typer.Option(help="File of the profile [default: profiles/MODEL.json]. With --site, a folder [default: profiles/MODEL.site]."),
+        typer.Option(
+            help=(
+                "File of the profile [default: profiles/MODEL.json]. With --site, a folder"
+                " [default: profiles/MODEL.site]."
+            )
+        ),
     ] = None,
     privacy: Annotated[
-        bool, typer.Option("--privacy", help="Also run a reconstruction attack at every partition point; takes minutes.")
+        bool,
+        typer.Option(
+            "--privacy",
+            help="Also run a reconstruction attack at every partition point; takes minutes.",
+        ),
     ] = False,
     table: Annotated[
         Path | None,
         typer.Option(
             "--from",
-            help="Make the profile from a table of measurements instead of measuring: a CSV file, or a .toml file that describes one"
-            " (docs/reference/measured-tables.md). --model then chooses a model of the table, or names it [default: measure].",
+            help=(
+                "Make the profile from a table of measurements instead of measuring: a CSV file,"
+                " or a .toml file that describes one (docs/reference/measured-tables.md). --model"
+                " then chooses a model of the table, or names it [default: measure]."
+            ),
         ),
     ] = None,
     wide: WideOption = False,
@@ -44,23 +66,31 @@ def command(
 ) -> None:
     """Profile a model on device, edge and cloud.
 
-    The profile has each stage's time on each tier, the tensor sizes, the links, accuracy and leakage.  The simulator is then
-    calibrated on live requests.  Other scenarios can use the profile too.  The scenario gives the speeds of emulated tiers, the links,
-    the codecs, and the training job, if any, to whose convergence a model is fitted.
+    The profile has each stage's time on each tier, the tensor sizes, the links, accuracy and
+    leakage. The simulator is then calibrated on live requests. Other scenarios can use the profile
+    too. The scenario gives the speeds of emulated tiers, the links, the codecs, and the training
+    job, if any, to whose convergence a model is fitted.
 
-    With --site, it uses the speeds and requests that the site has recorded.  If those are too few, the devices send requests of their
-    own.  It writes profile.json, and a scenario.toml with which any host can simulate the site.
+    With --site, it uses the speeds and requests that the site has recorded. If those are too few,
+    the devices send requests of their own. It writes profile.json, and a scenario.toml with which
+    any host can simulate the site.
 
-    With --from, nothing is measured and no hardware is needed.  The model can then be simulated but not run.
+    With --from, nothing is measured and no hardware is needed. The model can then be simulated but
+    not run.
     """
     if site:
         if table is not None or privacy:
-            raise typer.BadParameter("--from and --privacy measure nothing on a site; run them on their own", param_hint="--site")
+            raise typer.BadParameter(
+                "--from and --privacy measure nothing on a site; run them on their own",
+                param_hint="--site",
+            )
         _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
         return
     if table is not None:
         if scenario or settings or privacy:
-            raise typer.BadParameter("a table needs no scenario, --set or --privacy; leave them out", param_hint="--from")
+            raise typer.BadParameter(
+                "a table needs no scenario, --set or --privacy; leave them out", param_hint="--from"
+            )
         _profile_from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
@@ -68,13 +98,16 @@ def command(
     chosen = load_scenario(scenario or "congested", settings=settings)
     if chosen.profile and out is None:
         raise typer.BadParameter(
-            f"{scenario} names the profile of its machines; measure them again with --site, or give a file for a profile of this host",
+            f"{scenario} names the profile of its machines; measure them again with --site, or"
+            " give a file for a profile of this host",
             param_hint="--out",
         )
     _profile_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
 
 
-def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
+def _profile_this_host(
+    chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool
+) -> None:
     """Start the scenario's nodes, and write and print their profile."""
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.workflows.profiles.files import get_profile_path
@@ -109,14 +142,24 @@ def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privac
     )
     _print_variants(profile, wide)
     if attacked is not None:
-        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows(), wide=wide)
+        print_table(
+            ("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows(), wide=wide
+        )
     print_text(
-        f"median error of the calibrated simulator: {residuals.median_abs_s * 1e3:.1f} ms ({residuals.median_abs_fraction:.1%})"
-        f" over {residuals.num_requests} requests"
+        f"median error of the calibrated simulator: {residuals.median_abs_s * 1e3:.1f} ms"
+        f" ({residuals.median_abs_fraction:.1%}) over {residuals.num_requests} requests"
     )
 
 
-def _profile_site(site: str, model: str, settings: list[str] | None, out: Path | None, *, wide: bool, as_json: bool) -> None:
+def _profile_site(
+    site: str,
+    model: str,
+    settings: list[str] | None,
+    out: Path | None,
+    *,
+    wide: bool,
+    as_json: bool,
+) -> None:
     """Write and print the profile of a site, and write its scenario."""
     from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 
@@ -144,18 +187,31 @@ def _print_variants(profile: Profile, wide: bool) -> None:
     rows = []
     for name, info in profile.variants.items():
         times = [
-            f"{1e3 * (info.compute_s(tier, 0, end) + info.head_s[tier][-1]):.1f}" if info.can_run(cuts, end) else "-"
+            f"{1e3 * (info.compute_s(tier, 0, end) + info.head_s[tier][-1]):.1f}"
+            if info.can_run(cuts, end)
+            else "-"
             for tier, cuts in places.items()
         ]
-        rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
-    print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
+        rows.append(
+            (
+                name,
+                *times,
+                f"{info.accuracy['test'][-1]:.1%}",
+                f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-",
+            )
+        )
+    print_table(
+        ("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide
+    )
     if is_unlabelled(profile.model):
         print_text(UNLABELLED)
     elif not profile.has_errors:
         print_text("without labels, every prediction counts as correct")
 
 
-def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
+def _profile_from_table(
+    table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool
+) -> None:
     """Write and print the profile of a table."""
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import build_table_profile
@@ -174,7 +230,7 @@ def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool
 
 
 def _attack(model: str) -> Attacked:
-    """Attack every cut of a model.  Raises MissingExtra."""
+    """Attack every cut of a model. Raises MissingExtra."""
     from drlctl.operate.privacy import attack_model
     from drlctl.runtime.models.build import ensure_model
 

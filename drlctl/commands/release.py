@@ -27,8 +27,11 @@ def command(
     models: Annotated[
         list[str] | None,
         typer.Argument(
-            help="ONNX files, hf://OWNER/NAME, or the names or folders of built models. Each replaces the site's model of that name, or is"
-            " added. A scenario file replaces the site's configuration.",
+            help=(
+                "ONNX files, hf://OWNER/NAME, or the names or folders of built models. Each"
+                " replaces the site's model of that name, or is added. A scenario file replaces"
+                " the site's configuration."
+            ),
             metavar="[MODEL]... [SITE.toml]",
             autocompletion=complete_model,
         ),
@@ -36,20 +39,28 @@ def command(
     bundle: Annotated[
         Path | None,
         typer.Option(
-            help="Trained policy [default: the current one; for a new model, the pretrained policy].",
+            help=(
+                "Trained policy [default: the current one; for a new model, the pretrained policy]."
+            ),
             autocompletion=complete_bundle,
         ),
     ] = None,
     policy: Annotated[
         str,
         typer.Option(
-            help="Policy for each MODEL, or for all: pretrained, a heuristic, or a module:Class, FILE.py:Class or AGENT.zip"
-            " that the devices allow with `drlctl join --allow-policy` [default: the current one].",
+            help=(
+                "Policy for each MODEL, or for all: pretrained, a heuristic, or a module:Class,"
+                " FILE.py:Class or AGENT.zip that the devices allow with `drlctl join"
+                " --allow-policy` [default: the current one]."
+            ),
             autocompletion=complete_policy,
         ),
     ] = "",
     remove: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="Model to stop serving; may be repeated [default: none].")
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="Model to stop serving; may be repeated [default: none]."
+        ),
     ] = None,
     slo: SloOption = "",
     on_time: OnTimeOption = "",
@@ -58,9 +69,15 @@ def command(
     degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Set a configuration key; may be repeated. KEY= resets it [default: none]."),
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Set a configuration key; may be repeated. KEY= resets it [default: none].",
+        ),
     ] = None,
-    describe: Annotated[bool, typer.Option("--describe", help="Only print the site's configuration, as TOML.")] = False,
+    describe: Annotated[
+        bool, typer.Option("--describe", help="Only print the site's configuration, as TOML.")
+    ] = False,
     canary: CanaryOption = True,
     wait: WaitOption = True,
     site: SiteOption = None,
@@ -68,12 +85,14 @@ def command(
 ) -> None:
     """Roll out models, a policy or settings to a site.
 
-    Run it on the controller's host.  The nodes download the release while they serve.  Once they have it, a canary gets 25% of the
-    requests.  If failures or cost rise, it is rolled back and the exit code is 1.  Ctrl-C stops waiting, but not the rollout.
+    Run it on the controller's host. The nodes download the release while they serve. Once they have
+    it, a canary gets 25% of the requests. If failures or cost rise, it is rolled back and the exit
+    code is 1. Ctrl-C stops waiting, but not the rollout.
 
-    It prints the settings that change.  Limits, cost weights and node settings take effect without a canary.
+    It prints the settings that change. Limits, cost weights and node settings take effect without a
+    canary.
 
-    Without a change, it lists the releases.  `drlctl rollback` restores the previous one.
+    Without a change, it lists the releases. `drlctl rollback` restores the previous one.
     """
     from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
@@ -91,11 +110,18 @@ def command(
     change = read_change(models or (), settings)
     has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
-        raise typer.BadParameter("it prints TOML and changes nothing, so give it alone", param_hint="--describe")
+        raise typer.BadParameter(
+            "it prints TOML and changes nothing, so give it alone", param_hint="--describe"
+        )
     if remove and canary and (change.models or bundle or policy):
-        raise typer.BadParameter("a removal has no canary; release the rest first, or give --no-canary", param_hint="--remove")
+        raise typer.BadParameter(
+            "a removal has no canary; release the rest first, or give --no-canary",
+            param_hint="--remove",
+        )
     if bundle and policy:
-        raise typer.BadParameter("a model has one policy; give either --bundle or --policy", param_hint="--policy")
+        raise typer.BadParameter(
+            "a model has one policy; give either --bundle or --policy", param_hint="--policy"
+        )
     site = site or find_site_dir()
     read_site_key(site)
     if describe:
@@ -105,7 +131,8 @@ def command(
         print_releases(site, as_json)
         return
     folders = [
-        Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in resolve_models(change.models)
+        Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name)
+        for name in resolve_models(change.models)
     ]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     policy_specs = assign_policy_spec(policy, site, folders)

@@ -13,7 +13,11 @@ from drlctl.console.output import note, print_json
 
 def command(
     to_backup: Annotated[
-        bool, typer.Option("--to-backup", help="After a restore: make the machines discard changes that the backup lacks.")
+        bool,
+        typer.Option(
+            "--to-backup",
+            help="After a restore: make the machines discard changes that the backup lacks.",
+        ),
     ] = False,
     wait: WaitOption = True,
     site: SiteOption = None,
@@ -21,8 +25,8 @@ def command(
 ) -> None:
     """Roll back to a site's previous release, with its settings.
 
-    Run it on the controller's host.  During a rollout or after a failed one, it abandons the new release.
-    Each further call goes back one more release, up to five.
+    Run it on the controller's host. During a rollout or after a failed one, it abandons the new
+    release. Each further call goes back one more release, up to five.
     """
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members
@@ -33,11 +37,17 @@ def command(
     if to_backup:
         with edit_members(site) as members:
             names = members.give_up_lost_changes()
-        note(f"{len(names)} machine(s) were ahead of the controller, and follow it again; `drlctl status` shows how far they are")
+        note(
+            f"{len(names)} machine(s) were ahead of the controller, and follow it again; `drlctl"
+            " status` shows how far they are"
+        )
         if as_json:
             print_json({"machines": names})
         return
     before = read_site_config(site)
     release, order = order_rollback(site)
-    note(f"back to release {release.number}: {release.label}", *list_changes(before, release.site_config).values())
+    note(
+        f"back to release {release.number}: {release.label}",
+        *list_changes(before, release.site_config).values(),
+    )
     follow_order(site, order, wait, as_json)

@@ -12,21 +12,28 @@ from drlctl.console.output import note, print_json, print_table, print_text
 if TYPE_CHECKING:
     from drlctl.site.releases import Order
 
-WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the rollout to finish.")]
+WaitOption = Annotated[
+    bool, typer.Option("--wait/--no-wait", help="Wait for the rollout to finish.")
+]
 
 
 def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
-    """Print the progress and the end of a rollout.  Exits with code 1 if the release is withdrawn.
+    """Print the progress and the end of a rollout. Exits with code 1 if the release is withdrawn.
 
-    `order`: the instruction to bring a release into use, which the command has left for the controller.
+    `order`: the instruction to bring a release into use, which the command has left for the
+    controller.
     """
     from drlctl.operate.releasing import adopt_versions_in_use, follow
     from drlctl.operate.status import fetch_slo_warnings
     from drlctl.site.local_nodes import format_controller_address
     from drlctl.site.members import has_members, read_members
 
-    if has_members(site) and read_members(site).ahead:  # they know changes that the site has lost since its backup
-        note("machines that are ahead of this restored controller get the release only after `drlctl rollback --to-backup`")
+    # They know changes that the site has lost since its backup.
+    if has_members(site) and read_members(site).ahead:
+        note(
+            "machines that are ahead of this restored controller get the release only after"
+            " `drlctl rollback --to-backup`"
+        )
         wait = False
     if not wait:
         if as_json:
@@ -47,9 +54,14 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
         late = f"; yet to catch up: {', '.join(node.name for node in behind)}" if behind else ""
         late += f" and {view.num_more_behind} more" if view.num_more_behind else ""
         num_running = view.num_nodes - len(behind) - view.num_more_behind
-        print_text(f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}")
+        print_text(
+            f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}"
+        )
         if end.num_gone:
-            print_text(f"{end.num_gone} more had been connected, and did not come back; `drlctl status` names them")
+            print_text(
+                f"{end.num_gone} more had been connected, and did not come back; `drlctl status`"
+                " names them"
+            )
     if has_members(site):
         note(*fetch_slo_warnings(format_controller_address(site), str(site / "keys")))
     if end.result == "withdrawn":
@@ -66,8 +78,14 @@ def print_releases(site: Path, as_json: bool) -> None:
     if as_json:
         print_json({"releases": releases, "rollout": state.view})
         return
-    roles = {**dict.fromkeys(state.earlier, "used before"), state.view.candidate: "candidate", folder.find_present(): "in use"}
-    rows = [(str(release.number), roles.get(release.number, ""), release.label) for release in releases]
+    roles = {
+        **dict.fromkeys(state.earlier, "used before"),
+        state.view.candidate: "candidate",
+        folder.find_present(): "in use",
+    }
+    rows = [
+        (str(release.number), roles.get(release.number, ""), release.label) for release in releases
+    ]
     print_table(("release", "state", "content"), rows, prose="content")
     if state.view.news:
         print_text(state.view.news)

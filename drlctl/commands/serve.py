@@ -7,7 +7,13 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import ControllerHttpOption, ControllerListenOption, ExitWithParentOption, HostsOption, SiteOption
+from drlctl.commands.options import (
+    ControllerHttpOption,
+    ControllerListenOption,
+    ExitWithParentOption,
+    HostsOption,
+    SiteOption,
+)
 from drlctl.console.completion import complete_bundle
 from drlctl.console.output import print_line
 
@@ -16,7 +22,11 @@ def command(
     bundle: Annotated[
         Path | None,
         typer.Argument(
-            help="Trained policy, as `drlctl train` writes it [default: the site keeps its policies].", autocompletion=complete_bundle
+            help=(
+                "Trained policy, as `drlctl train` writes it [default: the site keeps its"
+                " policies]."
+            ),
+            autocompletion=complete_bundle,
         ),
     ] = None,
     site: SiteOption = None,
@@ -27,8 +37,9 @@ def command(
 ) -> None:
     """Run a site's controller with a trained policy, and no node.
 
-    BUNDLE is released with its model and without a canary; the site is created if needed.  `drlctl token new` prints the command with
-    which a machine joins.  Each device gets the policy, and decides with it.
+    BUNDLE is released with its model and without a canary; the site is created if needed.
+    `drlctl token new` prints the command with which a machine joins. Each device gets the policy,
+    and decides with it.
 
     The controller prints one JSON line with its addresses when it is ready, and runs until SIGTERM.
     """
@@ -41,7 +52,8 @@ def command(
     configure()
     folder = (site or get_lasting_site_dir()).absolute()
     if bundle or listen or http or address:
-        from drlctl.operate.founding import prepare_controller  # it imports more than a controller needs
+        # It imports more than a controller needs.
+        from drlctl.operate.founding import prepare_controller
 
         prepare_controller(folder, bundle, listen, http, address or ())
     Daemon(folder).run(print_line, exit_with_parent=exit_with_parent)

@@ -28,16 +28,25 @@ def command(
     address: Annotated[
         list[str] | None,
         typer.Option(
-            help="Address of a node or controller, as it prints it; may be repeated [default: this host's, and their controller]."
+            help=(
+                "Address of a node or controller, as it prints it; may be repeated [default: this"
+                " host's, and their controller]."
+            )
         ),
     ] = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C, showing the last 10 s of requests.")] = False,
+    watch: Annotated[
+        bool,
+        typer.Option(
+            "--watch", "-w", help="Refresh until Ctrl-C, showing the last 10 s of requests."
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Show the status and health of a running site.
 
-    It covers nodes, links, queues, models, decisions and the controller.  Problems are listed first; if there are any, the exit code
-    is 1.  With --json and --watch, each line is a JSON value with the counts since the start.
+    It covers nodes, links, queues, models, decisions and the controller. Problems are listed first;
+    if there are any, the exit code is 1. With --json and --watch, each line is a JSON value with
+    the counts since the start.
     """
     from drlctl.operate.status import Questions
     from drlctl.operate.status_screen import print_status
@@ -72,7 +81,11 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
         else:
             screen = io.StringIO()
             if earlier:
-                print_status(subtract_status(status, earlier[0]), screen, f"in the last {len(earlier) * PERIOD_S:g} s")
+                print_status(
+                    subtract_status(status, earlier[0]),
+                    screen,
+                    f"in the last {len(earlier) * PERIOD_S:g} s",
+                )
             else:
                 print_status(status, screen)
             clear = "\x1b[H\x1b[J" if sys.stdout.isatty() else ""

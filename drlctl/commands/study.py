@@ -1,4 +1,7 @@
-"""`drlctl study techniques | levels | fit | video`.  Each study writes a run folder, and shows it as `drlctl report` does."""
+"""`drlctl study techniques | levels | fit | video`.
+
+Each study writes a run folder, and shows it as `drlctl report` does.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,32 @@ from drlctl.commands.fit_options import (
     load_job_scenario,
     refuse_beside,
 )
-from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, ScenarioArgument, SetOption, WideOption
+from drlctl.commands.options import (
+    JsonOption,
+    ModelOption,
+    NameOption,
+    OutOption,
+    ScenarioArgument,
+    SetOption,
+    WideOption,
+)
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine
 
 TechniqueOption = Annotated[
-    list[str] | None, typer.Option(help="Technique to measure; may be repeated. An unknown name lists them [default: all].")
+    list[str] | None,
+    typer.Option(
+        help="Technique to measure; may be repeated. An unknown name lists them [default: all]."
+    ),
 ]
 
 app = typer.Typer(
-    help="Compare techniques, levels, training jobs or a camera's settings.\n\n"
-    "Each study prints a table, and writes its results, tables/ and report.html (extra `report`) into a run folder.",
+    help=(
+        "Compare techniques, levels, training jobs or a camera's settings.\n\nEach study prints a"
+        " table, and writes its results, tables/ and report.html (extra `report`) into a run"
+        " folder."
+    ),
     no_args_is_help=True,
 )
 
@@ -36,9 +53,18 @@ def techniques(
     scenario: ScenarioArgument = "calm",
     model: ModelOption = "",
     technique: TechniqueOption = None,
-    seeds: Annotated[str, typer.Option(help="Seeds, separated by commas; each has a block of requests [default: 6 seeds].")] = "",
+    seeds: Annotated[
+        str,
+        typer.Option(
+            help="Seeds, separated by commas; each has a block of requests [default: 6 seeds]."
+        ),
+    ] = "",
     requests: Annotated[
-        int | None, typer.Option(min=1, help="Requests per block and setting [default: a sixth of the scenario's evaluation].")
+        int | None,
+        typer.Option(
+            min=1,
+            help="Requests per block and setting [default: a sixth of the scenario's evaluation].",
+        ),
     ] = None,
     settings: SetOption = None,
     out: OutOption = Path("runs"),
@@ -48,10 +74,10 @@ def techniques(
 ) -> None:
     """Measure each inference technique, off and on.
 
-    The techniques are partition, early exits, confidence exits, compressed variants, codecs, caches, the input filter, dynamic batching,
-    multi-tenancy, routes and the cascade.  Off and on get the same live requests.
-    The table has latency, accuracy, energy (modelled), bytes, memory and leakage,
-    and the simulator's error.  Exit code 1 if an episode failed.
+    The techniques are partition, early exits, confidence exits, compressed variants, codecs,
+    caches, the input filter, dynamic batching, multi-tenancy, routes and the cascade. Off and on
+    get the same live requests. The table has latency, accuracy, energy (modelled), bytes, memory
+    and leakage, and the simulator's error. Exit code 1 if an episode failed.
     """
     from drlctl.commands.evaluate import parse_seeds
     from drlctl.envs.scenario import load_scenario
@@ -85,9 +111,10 @@ def levels(
 ) -> None:
     """Compare the six levels of edge intelligence.
 
-    The levels differ in where a network is trained and where it infers: from the cloud alone to each device alone.  The scenario's network
-    is trained live in the cloud, by cloud and edge, by the edge, and by each device; then every level classifies the same images.  The
-    table has accuracy, offloaded bytes, path length, latency, energy (modelled), privacy and WAN traffic.
+    The levels differ in where a network is trained and where it infers: from the cloud alone to
+    each device alone. The scenario's network is trained live in the cloud, by cloud and edge, by
+    the edge, and by each device; then every level classifies the same images. The table has
+    accuracy, offloaded bytes, path length, latency, energy (modelled), privacy and WAN traffic.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.host.extras import require
@@ -114,34 +141,65 @@ def fit(
 ) -> None:
     """Compare all training architectures and techniques.
 
-    Each is a job of `drlctl fit` on the same nodes, with the same network and data.  Plain federated learning always takes part.
-    `drlctl fit --resume` continues an interrupted study.
+    Each is a job of `drlctl fit` on the same nodes, with the same network and data. Plain federated
+    learning always takes part. `drlctl fit --resume` continues an interrupted study.
     """
     from drlctl.experiments.studies.fit.variants import choose_variants
     from drlctl.workflows.jobs import fitting
 
-    refuse_beside("--set", "each architecture and technique has its own settings", find_keys_below(settings or (), NOT_TO_COMPARE))
+    refuse_beside(
+        "--set",
+        "each architecture and technique has its own settings",
+        find_keys_below(settings or (), NOT_TO_COMPARE),
+    )
     chosen = load_job_scenario(scenario, settings or ())
     run_and_show(
-        partial(fitting.fit, chosen, choose_variants(chosen.fit, technique or ()), root=out, run_name=name), wide=wide, as_json=as_json
+        partial(
+            fitting.fit,
+            chosen,
+            choose_variants(chosen.fit, technique or ()),
+            root=out,
+            run_name=name,
+        ),
+        wide=wide,
+        as_json=as_json,
     )
 
 
 @app.command()
 def video(
     source: Annotated[
-        str, typer.Argument(help="A folder with the images of one camera; or with the extra `video` a video file, a stream or a camera.")
+        str,
+        typer.Argument(
+            help=(
+                "A folder with the images of one camera; or with the extra `video` a video file, a"
+                " stream or a camera."
+            )
+        ),
     ],
     model: Annotated[
         list[str],
         typer.Option(
-            help="Your detector. Repeat it to try cheaper ones too, such as one with a smaller input.", autocompletion=complete_model
+            help=(
+                "Your detector. Repeat it to try cheaper ones too, such as one with a smaller"
+                " input."
+            ),
+            autocompletion=complete_model,
         ),
     ],
     scenario: ScenarioArgument = "local",
-    target: Annotated[float, typer.Option(min=0.01, max=1.0, help="Minimum accuracy: F1 score against the golden setting.")] = 0.9,
-    cost: Annotated[Literal["energy", "bytes", "compute"], typer.Option(help="Cost to minimise.")] = "bytes",
-    tier: Annotated[Literal["device", "edge", "cloud"], typer.Option(help="Tier on which the detector runs.")] = "edge",
+    target: Annotated[
+        float,
+        typer.Option(
+            min=0.01, max=1.0, help="Minimum accuracy: F1 score against the golden setting."
+        ),
+    ] = 0.9,
+    cost: Annotated[
+        Literal["energy", "bytes", "compute"], typer.Option(help="Cost to minimise.")
+    ] = "bytes",
+    tier: Annotated[
+        Literal["device", "edge", "cloud"], typer.Option(help="Tier on which the detector runs.")
+    ] = "edge",
     count: Annotated[int, typer.Option(min=1, help="Maximum number of frames to use.")] = 400,
     settings: SetOption = None,
     out: OutOption = Path("runs"),
@@ -151,8 +209,9 @@ def video(
 ) -> None:
     """Find the cheapest frame rate and resolution for your detector.
 
-    Live nodes process every frame at four resolutions.  The golden setting is the first model on every frame in full resolution, and
-    accuracy is agreement with its objects, so you need no labels.  The first half of the frames chooses a setting, and the second tests it.
+    Live nodes process every frame at four resolutions. The golden setting is the first model on
+    every frame in full resolution, and accuracy is agreement with its objects, so you need no
+    labels. The first half of the frames chooses a setting, and the second tests it.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.studies.video.frames import encode_frames
@@ -168,4 +227,8 @@ def video(
         model_dirs = ensure_models(model, progress)
         chosen = adapt_to_model(chosen, model[0], progress)
         responses = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
-    show_run(compare_settings(responses, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)
+    show_run(
+        compare_settings(responses, chosen, target, cost, root=out, run_name=name),
+        wide=wide,
+        as_json=as_json,
+    )

@@ -13,14 +13,16 @@ from drlctl.console.output import note, print_json, print_table
 
 VALID_HOURS = 24.0
 MAX_HOURS = 87600.0
-"""Ten years.  An ephemeral token lasts that long, because a replica may start at any time."""
+"""Ten years. An ephemeral token lasts that long, because a replica may start at any time."""
 EPHEMERAL_USES = 100
 
-app = typer.Typer(help="Create, list and revoke join tokens for machines and users.", no_args_is_help=True)
+app = typer.Typer(
+    help="Create, list and revoke join tokens for machines and users.", no_args_is_help=True
+)
 
 
 def print_join_line(token: str) -> None:
-    """Print the command for another machine.  It is never wrapped, so that it can be copied."""
+    """Print the command for another machine. It is never wrapped, so that it can be copied."""
     sys.stdout.write(f"drlctl join {token}\n")
     sys.stdout.flush()
 
@@ -29,7 +31,12 @@ def print_join_line(token: str) -> None:
 def new_command(
     tier: Annotated[
         Literal["device", "edge", "cloud", "client", "trainer"],
-        typer.Argument(help="Tier of the machine that joins, or role of the user. A client sends requests. A trainer also runs `fit`."),
+        typer.Argument(
+            help=(
+                "Tier of the machine that joins, or role of the user. A client sends requests. A"
+                " trainer also runs `fit`."
+            )
+        ),
     ] = "device",
     hours: Annotated[
         float | None,
@@ -58,9 +65,10 @@ def new_command(
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print a join command for a machine or a user.  Run it on the controller's host.
+    """Print a join command for a machine or a user. Run it on the controller's host.
 
-    Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
+    Whoever has the token can join, so treat it as a password. The controller keeps only its public
+    part.
     """
     from drlctl.operate.founding import issue_token
     from drlctl.site.folder import find_site_dir
@@ -74,7 +82,14 @@ def new_command(
     folder = site or find_site_dir()
     token, invitation = issue_token(folder, tier, hours * 3600, uses, is_ephemeral=ephemeral)
     if as_json:
-        print_json({"token": token, "id": invitation.id, "tier": tier, "expires_at_s": invitation.expires_at_s})
+        print_json(
+            {
+                "token": token,
+                "id": invitation.id,
+                "tier": tier,
+                "expires_at_s": invitation.expires_at_s,
+            }
+        )
         return
     print_join_line(token)
     admitted = f"{uses} {tier}{'s' if uses > 1 else ''}{' at a time' if ephemeral else ''}"
@@ -84,7 +99,7 @@ def new_command(
 
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
-    """List the tokens.  Machine tokens are deleted a week after they expire."""
+    """List the tokens. Machine tokens are deleted a week after they expire."""
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import format_utc_minute, read_members
 
@@ -96,7 +111,8 @@ def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
             "yes" if one.is_ephemeral else "no",
             f"{len(one.used_by)}/{one.max_uses}",
             ", ".join(one.used_by),
-            one.explain_refusal(time.time()) or f"valid until {format_utc_minute(one.expires_at_s)}",
+            one.explain_refusal(time.time())
+            or f"valid until {format_utc_minute(one.expires_at_s)}",
         )
         for one in read_members(site or find_site_dir()).invitations
     ]
@@ -111,14 +127,20 @@ def revoke_command(
     token: Annotated[str, typer.Argument(help="The token, or its id in `drlctl token list`.")],
     site: SiteOption = None,
 ) -> None:
-    """Revoke a token.  Machines that have already joined stay until `drlctl remove`."""
+    """Revoke a token. Machines that have already joined stay until `drlctl remove`."""
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members, get_token_id
     from drlctl.site.tokens import decode_token
 
     with edit_members(site or find_site_dir()) as members:
-        invitation = members.revoke(get_token_id(decode_token(token).key.public) if "." in token else token)
+        invitation = members.revoke(
+            get_token_id(decode_token(token).key.public) if "." in token else token
+        )
     note(
         f"token {invitation.id} is revoked"
-        + (f"; these have joined with it: {', '.join(invitation.used_by)}" if invitation.used_by else "")
+        + (
+            f"; these have joined with it: {', '.join(invitation.used_by)}"
+            if invitation.used_by
+            else ""
+        )
     )

@@ -1,8 +1,9 @@
 """`drlctl train`: train an offloading policy in the simulator.
 
-The command gets a scenario and a profile, and trains one policy for each seed.
-With --site, it first fits scenario and profile to the site, and afterwards adds a network for tau if the model has had a training job.
-It then compares the best policy with the one in use.  Only a policy that passes is offered: released, or named in the next command.
+The command gets a scenario and a profile, and trains one policy for each seed. With --site, it
+first fits scenario and profile to the site, and afterwards adds a network for tau if the model has
+had a training job. It then compares the best policy with the one in use. Only a policy that passes
+is offered: released, or named in the next command.
 """
 
 from __future__ import annotations
@@ -34,10 +35,21 @@ if TYPE_CHECKING:
 def command(
     scenario: ScenarioOrSiteArgument = "",
     site: Annotated[
-        bool, typer.Option("--site", help="Train for the machines, links and load that the site's controller has seen; run it on its host.")
+        bool,
+        typer.Option(
+            "--site",
+            help=(
+                "Train for the machines, links and load that the site's controller has seen; run"
+                " it on its host."
+            ),
+        ),
     ] = False,
     release: Annotated[
-        bool, typer.Option("--release", help="With --site: roll the policy out, and wait for the end of its canary.")
+        bool,
+        typer.Option(
+            "--release",
+            help="With --site: roll the policy out, and wait for the end of its canary.",
+        ),
     ] = False,
     model: ModelOption = "",
     profile: ProfileOption = None,
@@ -45,54 +57,93 @@ def command(
     fine_tune: Annotated[
         bool | None,
         typer.Option(
-            "--fine-tune/--from-scratch", help="Start from the pretrained policy (the default with --site), or from random weights."
+            "--fine-tune/--from-scratch",
+            help=(
+                "Start from the pretrained policy (the default with --site), or from random"
+                " weights."
+            ),
         ),
     ] = None,
     n_timesteps: TimestepsOption = None,
     settings: SetOption = None,
     seed: SeedOption = 0,
-    seeds: Annotated[int, typer.Option("--seeds", min=1, help="Train this many policies, with the seeds from --seed on.")] = 1,
+    seeds: Annotated[
+        int,
+        typer.Option(
+            "--seeds", min=1, help="Train this many policies, with the seeds from --seed on."
+        ),
+    ] = 1,
     out: Annotated[
         Path,
         typer.Option(
-            help="Folder for the bundle, the learning curve and the checkpoint. If it has a result, the next free one: OUT-2, ..."
+            help=(
+                "Folder for the bundle, the learning curve and the checkpoint. If it has a result,"
+                " the next free one: OUT-2, ..."
+            )
         ),
     ] = Path("runs/train"),
     resume: Annotated[
-        bool, typer.Option("--resume", help="Continue the training in --out from its last checkpoint; give the same options as before.")
+        bool,
+        typer.Option(
+            "--resume",
+            help=(
+                "Continue the training in --out from its last checkpoint; give the same options as"
+                " before."
+            ),
+        ),
     ] = False,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the earlier result in --out.")] = False,
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Replace the earlier result in --out.")
+    ] = False,
     tensorboard: Annotated[
-        bool, typer.Option("--tensorboard", help="Write a log for `tensorboard --logdir runs`; needs the extra `tensorboard`.")
+        bool,
+        typer.Option(
+            "--tensorboard",
+            help="Write a log for `tensorboard --logdir runs`; needs the extra `tensorboard`.",
+        ),
     ] = False,
     ray: RayOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Train an offloading policy in the simulator.
 
-    The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
-    A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
+    The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with
+    --seeds, as OUT/seed-0/bundle and so on. A model without a profile is measured first.
+    `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
 
-    With --site, it trains for --model, or else the site's first model, and saves the simulated site as OUT/scenario.toml.
-    It offers only a policy that beats the one in use.  With --release,
-    the exit code is 1 if the canary withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
-    tau; for that, the devices first try the job with each tau for up to `job.record_s`.
+    With --site, it trains for --model, or else the site's first model, and saves the simulated site
+    as OUT/scenario.toml. It offers only a policy that beats the one in use. With --release, the
+    exit code is 1 if the canary withdraws the policy. If `drlctl fit` trains or has trained that
+    model there, the policy also learns tau; for that, the devices first try the job with each tau
+    for up to `job.record_s`.
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
     from drlctl.runtime.host.extras import require
 
     if site and (profile or resume):
-        raise typer.BadParameter("it uses the latest requests; leave out --profile and --resume", param_hint="--site")
-    if release and not (site and all(setting.startswith("training.") for setting in settings or ())):
         raise typer.BadParameter(
-            "it needs --site, and --set may change only `training.`; see `drlctl release --set`", param_hint="--release"
+            "it uses the latest requests; leave out --profile and --resume", param_hint="--site"
+        )
+    if release and not (
+        site and all(setting.startswith("training.") for setting in settings or ())
+    ):
+        raise typer.BadParameter(
+            "it needs --site, and --set may change only `training.`; see `drlctl release --set`",
+            param_hint="--release",
         )
     measured_site = measure_site(scenario, model, settings) if site else None
-    chosen = measured_site.pair.scenario if measured_site else load_scenario(scenario or "congested", settings=settings)
+    chosen = (
+        measured_site.pair.scenario
+        if measured_site
+        else load_scenario(scenario or "congested", settings=settings)
+    )
     fine_tune = site if fine_tune is None else fine_tune
     config = build_config(algo, chosen.training.settings, fine_tune=fine_tune)
-    require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
+    require(
+        "train",
+        *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted),
+    )
     # These imports follow `require`, which explains a missing package.
     from drlctl.envs.simulation.supported import describe_training_gaps
     from drlctl.policy.pretrained import pack_pretrained_bundle
@@ -107,14 +158,25 @@ def command(
     if measured_site is None:
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
         # A table has no network to serve, and may lack the tier of a default baseline.
-        simulation = f"evaluate --simulated --policy queue-price-tuned{f' --profile {profile}' if profile else ''}"
-        next_command = f"{simulation if chosen_profile.table else 'up'} {scenario or 'congested'}{as_options(settings)}"
+        simulation = (
+            "evaluate --simulated --policy"
+            f" queue-price-tuned{f' --profile {profile}' if profile else ''}"
+        )
+        next_command = (
+            f"{simulation if chosen_profile.table else 'up'}"
+            f" {scenario or 'congested'}{as_options(settings)}"
+        )
     else:
         chosen, chosen_profile = keep_scenario(measured_site.pair, folder)
         # On a site, the candidates are those of the pretrained agent that the site's limits allow.
-        decisions = tuple(measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen)))
+        decisions = tuple(
+            measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen))
+        )
         next_command = f"release --site {scenario}" if scenario else "release"
-    note(*describe_training_gaps(chosen), "-n sets the length of the training, and --seeds 5 shows its variance")
+    note(
+        *describe_training_gaps(chosen),
+        "-n sets the length of the training, and --seeds 5 shows its variance",
+    )
     with ProgressLine() as progress:
         progress("simulating the baselines", 0.0)
         training = Training(
@@ -142,27 +204,41 @@ def command(
     elif is_offered:
         print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
     else:
-        print_text("The new policy is not clearly better than the one in use, so there is nothing to release.")
+        print_text(
+            "The new policy is not clearly better than the one in use, so there is nothing to"
+            " release."
+        )
 
 
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
-    """Release the trained bundle to the site and follow its rollout, as `drlctl release --bundle` does."""
+    """Release the trained bundle to the site and follow its rollout, as `drlctl release --bundle`
+    does.
+    """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.publishing import publish
     from drlctl.policy.model_policy import ModelPolicy
 
-    release, order = publish(site, policies=[ModelPolicy(load_bundle(Path(trained.bundle)))], tell=note)
+    release, order = publish(
+        site, policies=[ModelPolicy(load_bundle(Path(trained.bundle)))], tell=note
+    )
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait=True, as_json=as_json)
 
 
 def _choose_folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
-    """The folder for a training.  An earlier result in it is replaced only with `overwrite`."""
-    from drlctl.workflows.training.policy_training import find_free_folder, forget_checkpoints, has_result
+    """The folder for a training. An earlier result in it is replaced only with `overwrite`."""
+    from drlctl.workflows.training.policy_training import (
+        find_free_folder,
+        forget_checkpoints,
+        has_result,
+    )
 
     if resume:
         if not has_result(out):
-            raise typer.BadParameter(f"{out} has no training to continue; --out chooses the folder", param_hint="--resume")
+            raise typer.BadParameter(
+                f"{out} has no training to continue; --out chooses the folder",
+                param_hint="--resume",
+            )
         return out
     if overwrite:
         forget_checkpoints(out)
@@ -199,14 +275,23 @@ def _print_results(best: Trained, results: list[Trained], *, fine_tune: bool) ->
 
     if len(results) == 1:
         note(f"bundle: {best.bundle}")
-        costs = f"learned {best.scores['learned']:.4f}, queue price {best.scores['queue-price']:.4f}, greedy {best.scores['greedy']:.4f}"
+        costs = (
+            f"learned {best.scores['learned']:.4f}, queue price {best.scores['queue-price']:.4f},"
+            f" greedy {best.scores['greedy']:.4f}"
+        )
         saving = describe_saving(best.gain_fraction, "the queue price's cost")
         print_text(f"mean cost per request in the simulator: {costs}; learned {saving}")
         if learned := best.scores.get(f"learned{VARIED}"):
-            print_text(f"with other links and loads: learned {learned:.4f}, queue price {best.scores[f'queue-price{VARIED}']:.4f}")
+            print_text(
+                f"with other links and loads: learned {learned:.4f}, queue price"
+                f" {best.scores[f'queue-price{VARIED}']:.4f}"
+            )
     else:
         print_text("mean cost per request in the simulator")
         print_grid(tabulate_seeds(results))
     if best.scores["learned"] >= best.scores["pretrained"]:
         advice = "a larger -n" if fine_tune else "--fine-tune or a larger -n"
-        print_text(f"That is no better than the pretrained policy, which costs {best.scores['pretrained']:.4f}; try {advice}.")
+        print_text(
+            "That is no better than the pretrained policy, which costs"
+            f" {best.scores['pretrained']:.4f}; try {advice}."
+        )

@@ -33,8 +33,11 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A built-in scenario, or the path of a .toml file.  The default is the scenario of --bundle.  With --model alone it is"
-            " `local`, which runs at the real speed of this host.  Otherwise it is `congested`.",
+            help=(
+                "A built-in scenario, or the path of a .toml file.  The default is the scenario of"
+                " --bundle.  With --model alone it is `local`, which runs at the real speed of"
+                " this host.  Otherwise it is `congested`."
+            ),
             show_default=False,
             autocompletion=complete_scenario,
         ),
@@ -48,8 +51,11 @@ def command(
     model: Annotated[
         list[str] | None,
         typer.Option(
-            help="Model to serve: an ONNX file, hf://OWNER/NAME or a name; may be repeated. If the first is slower than the scenario's, its"
-            " times are stretched [default: that of the bundle, or else the scenario's].",
+            help=(
+                "Model to serve: an ONNX file, hf://OWNER/NAME or a name; may be repeated. If the"
+                " first is slower than the scenario's, its times are stretched [default: that of"
+                " the bundle, or else the scenario's]."
+            ),
             autocompletion=complete_model,
         ),
     ] = None,
@@ -57,24 +63,40 @@ def command(
     policy: OwnPolicyOption = "",
     http: Annotated[
         str,
-        typer.Option(help="HOST:PORT for requests and the dashboard; port 0 is a free one. Other hosts need HTTPS and the token."),
+        typer.Option(
+            help=(
+                "HOST:PORT for requests and the dashboard; port 0 is a free one. Other hosts need"
+                " HTTPS and the token."
+            )
+        ),
     ] = "127.0.0.1:0",
-    logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
+    logs: Annotated[
+        Path | None,
+        typer.Option(
+            help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs]."
+        ),
+    ] = None,
     workload: Annotated[
-        bool, typer.Option("--workload/--no-workload", help="If the scenario trains its model, send its requests, with labels.")
+        bool,
+        typer.Option(
+            "--workload/--no-workload",
+            help="If the scenario trains its model, send its requests, with labels.",
+        ),
     ] = True,
     out: OutOption = Path("runs"),
 ) -> None:
     """Run a site on this host: controller, device, edge and cloud.
 
-    The scenario is the site's configuration, and says what is emulated.  The device decides with --bundle or --policy, or else with the
-    pretrained policy.  `drlctl infer`, `status`, `release` and the other site commands find it automatically.
+    The scenario is the site's configuration, and says what is emulated. The device decides with
+    --bundle or --policy, or else with the pretrained policy. `drlctl infer`, `status`, `release`
+    and the other site commands find it automatically.
 
-    Crashed processes are restarted.  Ctrl-C or SIGTERM stops the site and deletes it.  If stdout is not a terminal, it gets one JSON line
-    with the addresses when they are ready.
+    Crashed processes are restarted. Ctrl-C or SIGTERM stops the site and deletes it. If stdout is
+    not a terminal, it gets one JSON line with the addresses when they are ready.
 
-    If the scenario has a training job, a folder in --out gets its weights.  If the job trains the served model, as in `train-and-serve`,
-    each better version is released without interrupting requests.
+    If the scenario has a training job, a folder in --out gets its weights. If the job trains the
+    served model, as in `train-and-serve`, each better version is released without interrupting
+    requests.
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.scenario import override_settings
@@ -102,7 +124,10 @@ def command(
     tau = None
     if trained is not None:
         if policy and not chosen.other_models:
-            raise typer.BadParameter(f"the bundle decides for {chosen.model}; give only one of the two", param_hint="--policy")
+            raise typer.BadParameter(
+                f"the bundle decides for {chosen.model}; give only one of the two",
+                param_hint="--policy",
+            )
         policies.append(ModelPolicy(trained))
         tau = make_learned_rule(trained, chosen)
     if not parse_host_port(http)[1]:
@@ -114,12 +139,23 @@ def command(
         playground = Playground(chosen, folder, policies, policy)
         controls = stack.enter_context(playground.serve())
         nodes = stack.enter_context(
-            launch_site(chosen, policies, policy_spec=policy, http=http, controls=controls, folder=folder, logs=logs)
+            launch_site(
+                chosen,
+                policies,
+                policy_spec=policy,
+                http=http,
+                controls=controls,
+                folder=folder,
+                logs=logs,
+            )
         )
         note(*chosen.topology.describe_emulation())
         note(*fetch_slo_warnings(nodes.device_address, nodes.keys))
         if find_site_dir().absolute() != folder:
-            note(f"other commands use the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
+            note(
+                f"other commands use the site that runs in {find_site_dir()}; for this one, set"
+                f" DRLCTL_SITE={folder}"
+            )
         stack.enter_context(attend_job(chosen, nodes, tau, folder, out))
         if workload and chosen.trains_its_model:
             playground.controls.rate_per_s = None
@@ -129,7 +165,9 @@ def command(
 
 
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
-    """Print the dashboard's address and a request on a terminal, or else one JSON line with these and the addresses."""
+    """Print the dashboard's address and a request on a terminal, or else one JSON line with these
+    and the addresses.
+    """
     from drlctl.workflows.serving import write_example_request
 
     page = str(nodes.processes[scenario.topology.list_names("device")[0]].ready["http"])

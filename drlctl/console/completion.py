@@ -1,18 +1,25 @@
-"""Shell completion of the names that arguments and options take.  Each function returns the names that begin with `incomplete`."""
+"""Shell completion of the names that arguments and options take.
+
+Each function returns the names that begin with `incomplete`.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 SCENARIO_DIR = Path(__file__).parents[1] / "envs" / "scenarios"
-"""The folder of the shipped scenarios.  drlctl.envs.scenario has it too, but imports too slowly for shell completion."""
+"""The folder of the shipped scenarios. drlctl.envs.scenario has it too, but imports too slowly for
+shell completion.
+"""
 BUNDLE_PATTERNS = ("runs/*/manifest.json", "runs/*/*/manifest.json", "runs/*/*/*/manifest.json")
 
 
 def complete_scenario(incomplete: str) -> list[str]:
     """Shipped scenarios, and .toml files in the current folder."""
     shipped = (path.stem for path in SCENARIO_DIR.glob("*.toml"))
-    return _filter_by_prefix(incomplete, [*sorted(shipped), *sorted(map(str, Path().glob("*.toml")))])
+    return _filter_by_prefix(
+        incomplete, [*sorted(shipped), *sorted(map(str, Path().glob("*.toml")))]
+    )
 
 
 def complete_policy(incomplete: str) -> list[str]:
@@ -35,8 +42,16 @@ def complete_model(incomplete: str) -> list[str]:
 
 def complete_bundle(incomplete: str) -> list[str]:
     """Bundles below runs/, the newest first."""
-    manifests = [path for pattern in BUNDLE_PATTERNS for path in Path().glob(pattern) if path.with_name("weights.safetensors").exists()]
-    return _filter_by_prefix(incomplete, [str(path.parent) for path in sorted(manifests, key=lambda path: -path.stat().st_mtime)])
+    manifests = [
+        path
+        for pattern in BUNDLE_PATTERNS
+        for path in Path().glob(pattern)
+        if path.with_name("weights.safetensors").exists()
+    ]
+    return _filter_by_prefix(
+        incomplete,
+        [str(path.parent) for path in sorted(manifests, key=lambda path: -path.stat().st_mtime)],
+    )
 
 
 def _filter_by_prefix(incomplete: str, names: list[str]) -> list[str]:

@@ -43,34 +43,66 @@ EXIT_CODES: dict[int, str] = {
 """Exit code -> its meaning, for every command."""
 
 _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
-    (PeerLost, "`drlctl up` in another terminal starts a site on this host, and `drlctl status` shows what is down"),
+    (
+        PeerLost,
+        (
+            "`drlctl up` in another terminal starts a site on this host, and `drlctl status` shows"
+            " what is down"
+        ),
+    ),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
     (InvalidModel, "docs/start/add-a-model.md lists what a network needs to be partitioned"),
-    (MissingExtra, "docs/start/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),
+    (
+        MissingExtra,
+        (
+            "docs/start/install.md lists the extras, and shows how to get torch without gigabytes"
+            " of CUDA"
+        ),
+    ),
     (UnknownModel, "`drlctl models list` shows the models"),
     (SystemFailure, "`drlctl doctor` checks this machine"),
 )
 
 
 def report(exc: BaseException) -> int:
-    """Print the error and its fix on stderr, and return the exit code.  DRLCTL_DEBUG=1 adds the traceback."""
+    """Print the error and its fix on stderr, and return the exit code.
+
+    DRLCTL_DEBUG=1 adds the traceback.
+    """
     if os.environ.get("DRLCTL_DEBUG", "") not in ("", "0"):
-        sys.stderr.write(make_printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n")
+        sys.stderr.write(
+            make_printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n"
+        )
     if isinstance(exc, KeyboardInterrupt):
         return _print_error("interrupted", 128 + signal.SIGINT)
     if isinstance(exc, Terminated):
         return _print_error("ended by SIGTERM", 128 + signal.SIGTERM)
     if isinstance(exc, ModuleNotFoundError) and exc.name in EXTRAS["site"]:
         exc = make_extra_error("this command", "site")
+
     message = make_printable_block(str(exc))
     if isinstance(exc, DrlctlError):
-        hint = next((f"\nfix: {text}" for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc)), "")
-        has_fix = UPGRADE in message or isinstance(exc, RoundFailed) or (isinstance(exc, PeerLost) and "`drlctl " in message)
+        hint = next(
+            (
+                f"\nfix: {text}"
+                for kind, text in _HINTS
+                if isinstance(exc, kind) and text not in str(exc)
+            ),
+            "",
+        )
+        has_fix = (
+            UPGRADE in message
+            or isinstance(exc, RoundFailed)
+            or (isinstance(exc, PeerLost) and "`drlctl " in message)
+        )
         return _print_error(f"error: {message}{'' if has_fix else hint}", exc.exit_code)
     if isinstance(exc, OSError):
         return _print_error(f"error: {message}", FAILURE)
+
     return _print_error(
-        f"error: a bug in drlctl: {type(exc).__name__}: {message}\nfix: DRLCTL_DEBUG=1 prints the traceback; please report it", INTERNAL
+        f"error: a bug in drlctl: {type(exc).__name__}: {message}\nfix: DRLCTL_DEBUG=1 prints the"
+        " traceback; please report it",
+        INTERNAL,
     )
 
 

@@ -1,6 +1,7 @@
 """Output of commands: data on stdout, notes and progress on stderr.
 
-With `--json` stdout carries one JSON value and nothing else.  Without a terminal there are no control characters.
+With `--json` stdout carries one JSON value and nothing else. Without a terminal there are no
+control characters.
 """
 
 from __future__ import annotations
@@ -23,12 +24,16 @@ if TYPE_CHECKING:
 
 PLAIN_PARTS = 4
 PLAIN_PERIOD_S = 30.0
-"""Without a terminal a line is printed for each of PLAIN_PARTS parts of the work, and otherwise after this time."""
+"""Without a terminal a line is printed for each of PLAIN_PARTS parts of the work, and otherwise
+after this time.
+"""
 REFRESH_PERIOD_S = 0.2
 
 
 def print_json(value: object) -> None:
-    """Print an indented JSON value on stdout: structs, dicts, lists and numbers; floats that are not finite become null."""
+    """Print an indented JSON value on stdout: structs, dicts, lists and numbers; floats that are
+    not finite become null.
+    """
     lines = encode_json(value).decode().split("\n")
     sys.stdout.write("\n".join(map(make_printable, lines)))
     sys.stdout.flush()
@@ -53,8 +58,13 @@ def print_text(text: str = "") -> None:
     print_lines([text])
 
 
-def print_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, wide: bool = False, prose: str = "") -> None:
-    """Print a table on stdout.  `wide`: also the columns that do not fit.  `prose`: the title of a column that may be wrapped."""
+def print_table(
+    header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, wide: bool = False, prose: str = ""
+) -> None:
+    """Print a table on stdout.
+
+    `wide`: also the columns that do not fit. `prose`: the title of a column that may be wrapped.
+    """
     print_grid(Grid(header=header, rows=tuple(rows), prose=prose), wide=wide)
 
 
@@ -68,7 +78,9 @@ def note(*lines: str) -> None:
 
 
 class ProgressLine:
-    """A `Progress` callback for a `with` block: a bar on stderr with the time left, or a few plain lines without a terminal."""
+    """A `Progress` callback for a `with` block: a bar on stderr with the time left, or a few plain
+    lines without a terminal.
+    """
 
     def __init__(self) -> None:
         self._progress: Progress | None = None
@@ -91,7 +103,9 @@ class ProgressLine:
         since_s = time.monotonic() - self._last_at_s
         part = int(share * PLAIN_PARTS)
         if self._progress is not None:
-            self._progress.update(self._progress.task_ids[0], description=make_printable(step), completed=share)
+            self._progress.update(
+                self._progress.task_ids[0], description=make_printable(step), completed=share
+            )
             if since_s < REFRESH_PERIOD_S:
                 return
             self._progress.refresh()
@@ -99,21 +113,34 @@ class ProgressLine:
             note(f"  {share:4.0%} {step}")
         else:
             return
+
         self._last_part = part
         self._last_at_s = time.monotonic()
 
 
 def _make_bar() -> Progress:
-    """A bar that is drawn only when there is progress: a thread that draws would disturb the latencies that this process measures."""
+    """A bar that is drawn only when there is progress: a thread that draws would disturb the
+    latencies that this process measures.
+    """
     from rich.console import Console
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+    from rich.progress import (
+        BarColumn,
+        Progress,
+        TaskProgressColumn,
+        TextColumn,
+        TimeRemainingColumn,
+    )
     from rich.table import Column
 
     return Progress(
         BarColumn(bar_width=20),
         TaskProgressColumn(),
         TimeRemainingColumn(),
-        TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, overflow="ellipsis", ratio=1)),
+        TextColumn(
+            "{task.description}",
+            markup=False,
+            table_column=Column(no_wrap=True, overflow="ellipsis", ratio=1),
+        ),
         console=Console(stderr=True),
         auto_refresh=False,
         transient=True,

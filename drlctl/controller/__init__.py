@@ -1,1 +1,3 @@
-"""The controller of a site: it follows the reports of the nodes, rolls releases out, and serves the dashboard."""
+"""The controller of a site: it follows the reports of the nodes, rolls releases out, and serves the
+dashboard.
+"""

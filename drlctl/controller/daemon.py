@@ -1,11 +1,14 @@
-"""The controller daemon: sockets, signals and HTTP around `Supervisor`, which reads the nodes' reports and chooses their release.
+"""The controller daemon: sockets, signals and HTTP around `Supervisor`, which reads the nodes'
+reports and chooses their release.
 
-The daemon answers each report with a Rollout: the releases that the node should hold.  It also lets machines join the site (`Registry`),
-and passes calls from this host on to devices (`Relay`).
+The daemon answers each report with a Rollout: the releases that the node should hold. It also lets
+machines join the site (`Registry`), and passes calls from this host on to devices (`Relay`).
 
-    one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a change > poll
+    one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a
+                  change > poll
     each second   look whether the operator has ordered a release; save the state of the rollout
-    two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
+    two threads   load and verify releases, which the loop takes between two messages; read files
+                  for the nodes
     SIGTERM       save the state and stop; the devices go on deciding
 
 Signal handlers only set a flag and wake the loop.
@@ -84,20 +87,32 @@ LIVE_S = 5.0
 CHECK_S = 1.0
 """Time between two looks for silent nodes and for new releases."""
 CLOUD_SILENT_S = 2.0
-"""After a cloud is silent this long, the site prefers another.  That is before an edge switches by itself, so edges and jobs agree."""
+"""After a cloud is silent this long, the site prefers another.
+
+That is before an edge switches by itself, so edges and jobs agree.
+"""
 MAX_KEPT_BYTES = 4096
-"""A report's observations are dropped if it has more bytes than this for each, so that they cannot fill the memory.  1,000 is usual."""
+"""A report's observations are dropped if it has more bytes than this for each, so that they cannot
+fill the memory. 1,000 is usual.
+"""
 MAX_UNREAD = 16
-"""Messages of a connection that wait in memory.  Further ones wait in TCP's buffers, and then at their sender."""
+"""Messages of a connection that wait in memory.
+
+Further ones wait in TCP's buffers, and then at their sender.
+"""
 STRANGER_BYTES = 24 << 20
-"""The budget of all peers that are not yet trusted.  1,000 devices that connect at once to a busy controller need half of it."""
+"""The budget of all peers that are not yet trusted. 1,000 devices that connect at once to a busy
+controller need half of it.
+"""
 
 
 class Daemon:
     """The controller of the site in a folder."""
 
     def __init__(self, site: Path) -> None:
-        """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
+        """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is
+        bound.
+        """
         members = read_members(site)
         self._site = site
         self._listen = members.listen
@@ -105,6 +120,7 @@ class Daemon:
         self._pages = PagesConfig(address=members.http, keys=self._keys, hosts=members.public_hosts)
         if members.has_open_pages:
             self._pages = PagesConfig(address=members.http)
+
         self._page = ""
         self.metrics = Metrics(self.ready)
         self._registry = Registry(site)
@@ -120,14 +136,24 @@ class Daemon:
         """The rollout that was last sent to the nodes."""
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._is_stopping = False
-        self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
-        """The daemon's start, the loop's last iteration, the last `_check`, and the last iteration that left no message unread."""
+        self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = (
+            time.monotonic()
+        )
+        """The daemon's start, the loop's last iteration, the last `_check`, and the last iteration
+        that left no message unread.
+        """
 
-    def run(self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False) -> None:
-        """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
+    def run(
+        self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False
+    ) -> None:
+        """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.
+
+        `announce` is called once, with the addresses.
+        """
         allow_open_files()
         with contextlib.ExitStack() as stack:
-            stack.enter_context(stop_on_signals(self._stop))  # first, so that no signal interrupts the closing
+            # First, so that no signal interrupts the closing.
+            stack.enter_context(stop_on_signals(self._stop))
             stack.callback(self._waker.close)
             stack.callback(self._source.close)
             stack.callback(self._releases.close)
@@ -136,7 +162,11 @@ class Daemon:
             page = make_page_routes(self._supervisor, self.ready, self._site)
             context = stack.enter_context(Context(str(self._keys)))
             router = stack.enter_context(
-                contextlib.closing(context.open_router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))
+                contextlib.closing(
+                    context.open_router(
+                        self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES
+                    )
+                )
             )
             http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
             self._page = _replace_wildcard(http.address)
@@ -144,10 +174,19 @@ class Daemon:
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
             self._follow_members(router)
-            announce({"ready": True, "address": router.address, "http": http.address, "policies": self._list_policies()})
+            announce(
+                {
+                    "ready": True,
+                    "address": router.address,
+                    "http": http.address,
+                    "policies": self._list_policies(),
+                }
+            )
             stack.enter_context(notify_systemd(self))
             gc.collect()
-            gc.freeze()  # these objects live until the end; frozen, they do not lengthen the collector's pauses
+
+            # These objects live until the end; frozen, they do not lengthen the collector's pauses.
+            gc.freeze()
             self._loop(router, poller, parent)
 
     # ------------------------------------------------------------ status pages
@@ -168,7 +207,9 @@ class Daemon:
             "pid": os.getpid(),
             "policies": self._list_policies(),
             "decisions": self.metrics.count_decisions(),
-            "problems": msgspec.to_builtins(list(dict.fromkeys(self._supervisor.find_problems(time.monotonic())))),
+            "problems": msgspec.to_builtins(
+                list(dict.fromkeys(self._supervisor.find_problems(time.monotonic())))
+            ),
             "drift": msgspec.to_builtins(self._supervisor.drift),
             "software": SOFTWARE_VERSION,
             "rollout": msgspec.to_builtins(self._supervisor.view),
@@ -197,6 +238,7 @@ class Daemon:
                 for reply in self._files.answers():
                     self._send(router, *reply)
                 self._roll_out(router)
+
             self._serve(router)
             if self._ticked_at_s - self._checked_at_s >= CHECK_S:
                 self._check(router)
@@ -205,7 +247,8 @@ class Daemon:
     def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
         self._supervisor.tick(self._ticked_at_s, self._ticked_at_s - self._caught_up_at_s)
-        self._supervisor.limited_at_s["files"] = router.guard.displaced_at_s  # when it last closed a connection for lack of descriptors
+        # When it last closed a connection for lack of descriptors.
+        self._supervisor.limited_at_s["files"] = router.guard.displaced_at_s
         self._follow_members(router)
         if self._ticked_at_s - self._started_at_s > SILENT_S:  # the nodes have had time to connect
             self._supervisor.tell_problems(self._ticked_at_s)
@@ -213,12 +256,15 @@ class Daemon:
         self._releases.save()
 
     def _follow_members(self, router: Router) -> None:
-        """Tell the machines of a site what has changed for them, forget the removed ones, and find the problems of the others."""
+        """Tell the machines of a site what has changed for them, forget the removed ones, and find
+        the problems of the others.
+        """
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
         holdings = self._supervisor.holdings  # the nodes that report, and their releases
         for connection in self._registry.expire(holdings.list_heard(), at_s):
             router.guard.cut_off(connection)
+
         facts = SiteFacts(
             release=loaded.file.sha256 + self._supervisor.limits.decode(),
             has_direct_route=loaded.scenario.topology.has_direct_route,
@@ -227,17 +273,28 @@ class Daemon:
         self._registry.follow(facts)
         for change in self._registry.take_changes():
             self._send(router, *change)
+
         members = self._registry.members
         self._supervisor.forget({*members.removed, *(one.key for one in members.departed)})
         holdings.ahead = members.ahead
         problems = [
             *self._registry.find_problems(holdings.list_heard()),
-            *(Problem("upgrade", "controller", text) for text in self._other_versions.list_sentences(at_s)),
+            *(
+                Problem("upgrade", "controller", text)
+                for text in self._other_versions.list_sentences(at_s)
+            ),
         ]
         assert router.gatekeeper is not None, "the router has keys"
         host, refused_at_s = router.gatekeeper.last_refusal
         if at_s - refused_at_s < SILENT_S:
-            problems.append(blame("key", host, "connects with an unknown key; if it joined after a restored backup, give it a new token"))
+            problems.append(
+                blame(
+                    "key",
+                    host,
+                    "connects with an unknown key; if it joined after a restored backup, give it"
+                    " a new token",
+                )
+            )
         self._supervisor.outer_problems = problems
 
     def _find_silent_servers(self, at_s: float) -> frozenset[str]:
@@ -250,7 +307,11 @@ class Daemon:
         return frozenset(one.name for one in servers if one.name not in heard[one.tier])
 
     def _serve(self, router: Router) -> None:
-        """Answer the waiting messages.  Until none waits, each key has a limited share of the time, and its further ones are dropped."""
+        """Answer the waiting messages.
+
+        Until none waits, each key has a limited share of the time, and its further ones are
+        dropped.
+        """
         for _ in range(BATCH):
             received = router.recv()
             if received is None:
@@ -265,16 +326,21 @@ class Daemon:
                 self._shares.spend(name, time.monotonic() - began_at_s)
 
     def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
-        """Answer one message.  The order of the branches is the access control: each refusal guards all branches below it."""
+        """Answer one message.
+
+        The order of the branches is the access control: each refusal guards all branches below it.
+        """
         sender = Sender(peer, router.sender)
         try:
-            message, payload = unseal(frames)  # tensors stay encoded, because decoding them may take long
+            # Tensors stay encoded, because decoding them may take long.
+            message, payload = unseal(frames)
         except OtherVersion as exc:
             self._refuse_version(router, sender, exc)
             return
         except MalformedMessage:
             self.metrics.malformed.inc()
             return  # without a request id there is no reply
+
         holder = router.sender
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
@@ -287,7 +353,12 @@ class Daemon:
             self._follow_members(router)
             self._send(router, peer, self._report(message.request_id))
         elif "peer" not in holder.roles:
-            self._refuse(router, peer, message, f"{holder.name} is no machine of this site, and may only ask for its status")
+            self._refuse(
+                router,
+                peer,
+                message,
+                f"{holder.name} is no machine of this site, and may only ask for its status",
+            )
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
             self._read(sender, replace(message, origins=()) if is_large else message)
@@ -301,29 +372,53 @@ class Daemon:
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
-            text = f"a controller takes reports and queries without tensors, got {type(message).__name__} with {len(payload.specs)}"
+            text = (
+                "a controller takes reports and queries without tensors, got"
+                f" {type(message).__name__} with {len(payload.specs)}"
+            )
             self._refuse(router, peer, message, text)
 
-    def _answer_member(self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery) -> None:
+    def _answer_member(
+        self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery
+    ) -> None:
         if (reply := self._registry.answer(holder, query, peer, router.sender_host)) is not None:
             self._send(router, peer, reply)
         concerns_devices = isinstance(reply, Membership) and reply.tier != "device"
-        for change in self._registry.take_changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
+        # So that its peers know a member before it connects.
+        for change in self._registry.take_changes(only_servers=not concerns_devices):
             self._send(router, *change)
-        if isinstance(query, MembershipQuery) and query.number is not None:  # a running node asks, not a command
+        # A running node asks, not a command.
+        if isinstance(query, MembershipQuery) and query.number is not None:
             self._relay.connect(router, holder.name, peer)
 
-    def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
+    def _answer_report(
+        self, router: Router, sender: Sender, report: DeviceReport | NodeReport
+    ) -> None:
         """Reply to a report with the rollout."""
         self._registry.confirm(sender.device_id, report.condition.membership)
         rollout = self._supervisor.make_rollout(sender)
-        self._send_rollout(router, sender.device_id, sender.connection, rollout, has_release=report.release.present > 0)
+        self._send_rollout(
+            router,
+            sender.device_id,
+            sender.connection,
+            rollout,
+            has_release=report.release.present > 0,
+        )
         self._roll_out(router)
 
-    def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout, *, has_release: bool = True) -> None:
-        """Send a rollout.  A machine that is ahead keeps its limits, and its release if it has one.
+    def _send_rollout(
+        self,
+        router: Router,
+        key: str,
+        connection: bytes,
+        rollout: Rollout,
+        *,
+        has_release: bool = True,
+    ) -> None:
+        """Send a rollout. A machine that is ahead keeps its limits, and its release if it has one.
 
-        A machine is ahead if it knows a change of the site that the controller has lost, as after restoring a backup.
+        A machine is ahead if it knows a change of the site that the controller has lost, as after
+        restoring a backup.
         """
         if self._registry.is_ahead(key):
             rollout = Rollout(present=None if has_release else rollout.present)
@@ -334,10 +429,16 @@ class Daemon:
             self._supervisor.read(sender, report, self._ticked_at_s)
         except Exception:  # whatever a report causes, the controller goes on
             self.metrics.malformed.inc()
-            log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
+            log.exception(
+                "a report of %r caused an error in the controller; please report it",
+                sender.bound_name or report.name,
+            )
 
     def _roll_out(self, router: Router) -> None:
-        """Tell the nodes at once if the releases or the canary's turn have changed.  A change of releases is saved first."""
+        """Tell the nodes at once if the releases or the canary's turn have changed.
+
+        A change of releases is saved first.
+        """
         if (rollout := self._supervisor.make_rollout()) == self._rollout:
             return
         if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):
@@ -345,9 +446,12 @@ class Daemon:
             self._follow_members(router)
             for key, connection in self._supervisor.holdings.list_servers():
                 self._send_rollout(router, key, connection, rollout)
+
         self._rollout = rollout
         for key, device in self._supervisor.devices.items():
-            self._send_rollout(router, key, device.sender.connection, self._supervisor.make_rollout(device.sender))
+            self._send_rollout(
+                router, key, device.sender.connection, self._supervisor.make_rollout(device.sender)
+            )
 
     def _report(self, request_id: int) -> ControllerReport:
         own = ControllerReport(
@@ -373,10 +477,14 @@ class Daemon:
     def _refuse_version(self, router: Router, sender: Sender, error: OtherVersion) -> None:
         self.metrics.malformed.inc()
         router.send(sender.connection, [NOTICE])
-        for note in self._other_versions.add(sender.bound_name, sender.bound_name or "a node or command", error, self._ticked_at_s):
+        for note in self._other_versions.add(
+            sender.bound_name, sender.bound_name or "a node or command", error, self._ticked_at_s
+        ):
             log_state(note.text, note.details, note.level)
 
-    def _send(self, router: Router, peer: bytes, message: Message, tensors: Sequence[np.ndarray] = ()) -> None:
+    def _send(
+        self, router: Router, peer: bytes, message: Message, tensors: Sequence[np.ndarray] = ()
+    ) -> None:
         if not router.send(peer, to_frames(message, tensors)):
             self.metrics.undeliverable.inc()
 

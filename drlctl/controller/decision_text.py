@@ -20,7 +20,9 @@ class DecisionText(msgspec.Struct, frozen=True):
     detail: str
 
 
-def describe_reported(decision: Decision | None, policies: Mapping[str, ModelPolicy]) -> DecisionText:
+def describe_reported(
+    decision: Decision | None, policies: Mapping[str, ModelPolicy]
+) -> DecisionText:
     """A reported decision in words, with its model if there are several."""
     if decision is None:
         return DecisionText("no decision", "")

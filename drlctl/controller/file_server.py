@@ -13,7 +13,10 @@ from drlctl.runtime.messages import Chunk, ChunkQuery, NotHere
 from drlctl.runtime.messages.artifacts import MAX_ASKED_CHUNKS
 
 MAX_READS = 2 * MAX_ASKED_CHUNKS
-"""Most queries of one key that wait.  Further ones are dropped, so that other nodes need not wait behind them.  Nodes repeat them."""
+"""Most queries of one key that wait.
+
+Further ones are dropped, so that other nodes need not wait behind them. Nodes repeat them.
+"""
 
 
 FileReply = tuple[bytes, Chunk | NotHere, list[np.ndarray]]
@@ -21,7 +24,7 @@ FileReply = tuple[bytes, Chunk | NotHere, list[np.ndarray]]
 
 
 class FileServer:
-    """Answers ChunkQuery from a store.  One thread calls its methods."""
+    """Answers ChunkQuery from a store. One thread calls its methods."""
 
     def __init__(self, store: ArtifactStore, wake: Callable[[], None]) -> None:
         self._store = store
@@ -29,7 +32,7 @@ class FileServer:
         self._num_reads = Counter[str]()
 
     def ask(self, asker: str, connection: bytes, query: ChunkQuery) -> None:
-        """Begin to read.  `asker` is the same for all connections of a key."""
+        """Begin to read. `asker` is the same for all connections of a key."""
         if self._num_reads[asker] < MAX_READS:
             self._num_reads[asker] += 1
             self._thread.submit((asker, connection, query))

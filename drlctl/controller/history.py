@@ -1,4 +1,6 @@
-"""The recent past of a controller, for its dashboard: the last requests, figures over time, and events."""
+"""The recent past of a controller, for its dashboard: the last requests, figures over time, and
+events.
+"""
 
 from __future__ import annotations
 
@@ -63,11 +65,16 @@ class Attainment(NamedTuple):
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """A point of the timeline: the site's state, and the requests that were reported in the time before it."""
+    """A point of the timeline: the site's state, and the requests that were reported in the time
+    before it.
+    """
 
     at_s: float
     rate_per_s: float
-    """The load that the devices have last reported.  It is complete even if they report only a sample of their requests."""
+    """The load that the devices have last reported.
+
+    It is complete even if they report only a sample of their requests.
+    """
     uplink_bytes_per_s: float
     """The median of the devices' bandwidth estimates, with 0 for one that reaches no server."""
     slo_s: float
@@ -94,17 +101,25 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class FairLog(Generic[T]):
-    """The last entries of several devices.  When the log is full, the device with the most loses one, so none can push out the others."""
+    """The last entries of several devices.
+
+    When the log is full, the device with the most loses one, so none can push out the others.
+    """
 
     def __init__(self, max_entries: int) -> None:
         self._max_entries = max_entries
         self._numbers = itertools.count()
         self._by_device: dict[str, deque[tuple[int, T]]] = {}
         self._by_length: dict[int, dict[str, None]] = {}
-        """Number of entries -> the devices that have so many, in the order in which they came to it."""
+        """Number of entries -> the devices that have so many, in the order in which they came to
+        it.
+        """
 
     def add(self, device: str, entry: T) -> None:
-        """Keep an entry.  If each device has only one, the device that has waited longest makes room."""
+        """Keep an entry.
+
+        If each device has only one, the device that has waited longest makes room.
+        """
         number = next(self._numbers)
         own = self._by_device.setdefault(device, deque())
         own.append((number, entry))
@@ -117,7 +132,10 @@ class FairLog(Generic[T]):
             self._move(most, longest)
 
     def _move(self, device: str, length_before: int) -> None:
-        """File a device in `_by_length` under its new number of entries.  A device without any is forgotten."""
+        """File a device in `_by_length` under its new number of entries.
+
+        A device without any is forgotten.
+        """
         if length_before:
             del self._by_length[length_before][device]
             if not self._by_length[length_before]:
@@ -128,13 +146,16 @@ class FairLog(Generic[T]):
             del self._by_device[device]
 
     def list_entries(self) -> list[T]:
-        """A copy, the oldest first.  Any thread may call it."""
+        """A copy, the oldest first. Any thread may call it."""
         numbered = [each for entries in self._by_device.copy().values() for each in entries.copy()]
         return [entry for _, entry in sorted(numbered, key=lambda each: each[0])]
 
 
 class History:
-    """The controller's recent requests, figures and events.  One thread adds to it, and others may read."""
+    """The controller's recent requests, figures and events.
+
+    One thread adds to it, and others may read.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
@@ -149,7 +170,14 @@ class History:
         self._attainments: deque[tuple[float, Attainment]] = deque(maxlen=MAX_REPORTS)
         """The time of each recent report, and what it has added."""
 
-    def add(self, device: str, ended: Ended, cost: float, origin: DecisionOrigin | None = None, basis: DecisionBasis | None = None) -> None:
+    def add(
+        self,
+        device: str,
+        ended: Ended,
+        cost: float,
+        origin: DecisionOrigin | None = None,
+        basis: DecisionBasis | None = None,
+    ) -> None:
         """A request has ended."""
         request = Request(next(self._numbers), self.clock(), device, ended, cost, origin, basis)
         self.requests.add(device, request)
@@ -180,18 +208,22 @@ class History:
         )
 
     def note(self, text: str, device: str = "") -> None:
-        """An event has happened.  `device`: the one that has caused it, if any."""
+        """An event has happened. `device`: the one that has caused it, if any."""
         self.events.add(device, Event(self.clock(), text))
 
     def list_recent(self) -> tuple[list[Request], float]:
-        """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time that they cover."""
+        """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time
+        that they cover.
+        """
         now_s = self.clock()
         latest = self.latest.copy()
         if len(latest) == latest.maxlen:
             recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S)
         else:
             recent_s = RECENT_S
-        return list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))), recent_s
+        return list(
+            itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))
+        ), recent_s
 
     def extend_timeline(self, devices: Collection[ReportingDevice], loaded: LoadedRelease) -> None:
         """Add a point, if one is due and any device reports."""
@@ -205,7 +237,12 @@ class History:
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
         return next(
-            (request for request in (*self.missed.list_entries(), *self.requests.list_entries()) if str(request.number) == number), None
+            (
+                request
+                for request in (*self.missed.list_entries(), *self.requests.list_entries())
+                if str(request.number) == number
+            ),
+            None,
         )
 
 
@@ -220,7 +257,10 @@ def compute_point(
     reports = [device.report for device in devices]
     ended = [request.ended for request in requests]
     latencies_s = [each.latency_s for each in ended if each.status in ANSWERED]
-    uplinks = [report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0 for report in reports]
+    uplinks = [
+        report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0
+        for report in reports
+    ]
     decisions = Counter(each.decision for each in ended).most_common(MAX_ACTIONS)
     return Point(
         at_s=at_s,
@@ -228,7 +268,9 @@ def compute_point(
         uplink_bytes_per_s=median(uplinks or [0]),
         slo_s=loaded.scenario.workload.deadline_s,
         policies={model: policy.name for model, policy in loaded.policies.items()},
-        actions=[(describe_reported(decision, loaded.policies), number) for decision, number in decisions],
+        actions=[
+            (describe_reported(decision, loaded.policies), number) for decision, number in decisions
+        ],
         num_requests=len(ended),
         num_on_time=attainment.num_on_time,
         num_missed=attainment.num_missed,

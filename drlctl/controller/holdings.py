@@ -1,8 +1,11 @@
-"""The controller's record of the releases that each node holds.  It tells when enough nodes are ready for a new release.
+"""The controller's record of the releases that each node holds.
 
-A release is a numbered set of model versions, policies and settings.  The present one is in use, and the candidate should replace it.
-Each node reports the numbers of the releases that it holds.  The Supervisor passes these reports to `read`, and asks `are_ready` before
-it starts the candidate's canary or use.  Servers are the edges and clouds.
+It tells when enough nodes are ready for a new release.
+
+A release is a numbered set of model versions, policies and settings. The present one is in use, and
+the candidate should replace it. Each node reports the numbers of the releases that it holds. The
+Supervisor passes these reports to `read`, and asks `are_ready` before it starts the candidate's
+canary or use. Servers are the edges and clouds.
 """
 
 from __future__ import annotations
@@ -24,11 +27,14 @@ MAX_NODES = 4000
 MAX_SHOWN = 16
 """Most nodes that a RolloutView lists, so that they fit on a screen."""
 GATHER_S = 3.0
-"""Time after the controller's start in which the nodes connect.  They try four times a second."""
+"""Time after the controller's start in which the nodes connect. They try four times a second."""
 PATIENCE_S = 30.0
-"""Longest wait for the last devices, from the time when all servers and most devices are ready.  The others catch up later."""
+"""Longest wait for the last devices, from the time when all servers and most devices are ready.
+
+The others catch up later.
+"""
 BACK_S = 5.0
-"""Longest wait before a rollback.  Nodes have its files, so this is the time to load them."""
+"""Longest wait before a rollback. Nodes have its files, so this is the time to load them."""
 
 
 class _Heard(NamedTuple):
@@ -39,22 +45,38 @@ class _Heard(NamedTuple):
 
 
 class Holdings:
-    """The last report of each connected node.  One thread calls the methods.  Others may read `reports`."""
+    """The last report of each connected node.
+
+    One thread calls the methods. Others may read `reports`.
+    """
 
     def __init__(self) -> None:
         self._nodes: dict[tuple[str, Tier], _Heard] = {}
         """(Id of a node, its tier) -> its last report."""
         self._starts = defaultdict[str, Starts](Starts)
-        """The process starts of each node, by its id.  They are kept when a silent node is forgotten."""
-        self.ahead: Collection[str] = ()
-        """The names of the nodes that do not follow a restored controller.  No release waits for them."""
-        self._started_at_s = self._awaited_since_s = self._most_ready_since_s = math.inf
-        """Since when the controller runs, the candidate is awaited, and all servers and most devices hold it; infinite until then."""
+        """The process starts of each node, by its id.
 
-    def read(self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float) -> bool:
+        They are kept when a silent node is forgotten.
+        """
+        self.ahead: Collection[str] = ()
+        """The names of the nodes that do not follow a restored controller.
+
+        No release waits for them.
+        """
+        self._started_at_s = self._awaited_since_s = self._most_ready_since_s = math.inf
+        """Since when the controller runs, the candidate is awaited, and all servers and most
+        devices hold it.
+
+        It is infinite until then.
+        """
+
+    def read(
+        self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float
+    ) -> bool:
         """Take in a report; False if there is no room for its node.
 
-        `node_id` is the same for all connections of a key.  The node is forgotten at `forget_at_s`, unless it reports again.
+        `node_id` is the same for all connections of a key. The node is forgotten at `forget_at_s`,
+        unless it reports again.
         """
         key = (node_id, report.tier)
         if key in self._nodes or len(self._nodes) < MAX_NODES:
@@ -65,7 +87,9 @@ class Holdings:
     def tick(self, at_s: float) -> None:
         """Forget silent nodes."""
         self._started_at_s = min(self._started_at_s, at_s)
-        self._nodes = {key: heard for key, heard in self._nodes.items() if at_s <= heard.forget_at_s}
+        self._nodes = {
+            key: heard for key, heard in self._nodes.items() if at_s <= heard.forget_at_s
+        }
 
     def forget(self, node_ids: Collection[str]) -> None:
         """Forget these nodes now."""
@@ -74,7 +98,7 @@ class Holdings:
             del self._starts[node_id]
 
     def find_problems(self, at_s: float) -> Iterator[Problem]:
-        """Restarts and doubled keys.  Any thread may call it."""
+        """Restarts and doubled keys. Any thread may call it."""
         for (node_id, _), heard in self._nodes.copy().items():
             yield from self._starts[node_id].find_problems(heard.report.name, at_s)
 
@@ -87,7 +111,8 @@ class Holdings:
     def choose_shown(self, present: int, candidate: int) -> tuple[tuple[NodeReport, ...], int]:
         """The reports for a RolloutView, and the number of other nodes that are behind.
 
-        If they are too many, those of nodes that have an error or are behind come first, and then the servers.
+        If they are too many, those of nodes that have an error or are behind come first, and then
+        the servers.
         """
         reports = self.reports
         if len(reports) > MAX_SHOWN:
@@ -98,7 +123,10 @@ class Holdings:
                     node.tier == "device",
                 )
             )
-        nodes = tuple(replace(node, condition=Condition(), utilisation=0.0) for node in reports[:MAX_SHOWN])
+
+        nodes = tuple(
+            replace(node, condition=Condition(), utilisation=0.0) for node in reports[:MAX_SHOWN]
+        )
         return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
 
     def list_heard(self, since_s: float = -math.inf) -> set[str]:
@@ -107,10 +135,17 @@ class Holdings:
 
     def list_servers(self) -> Iterator[tuple[str, bytes]]:
         """The ids and connections of edges and clouds."""
-        return ((node_id, heard.connection) for (node_id, tier), heard in self._nodes.items() if tier != "device")
+        return (
+            (node_id, heard.connection)
+            for (node_id, tier), heard in self._nodes.items()
+            if tier != "device"
+        )
 
     def find_killed(self, number: int) -> list[str]:
-        """The names of the nodes that have crashed twice with this release.  Empty unless they include a server or half of the devices."""
+        """The names of the nodes that have crashed twice with this release.
+
+        Empty unless they include a server or half of the devices.
+        """
         killed = [report for report in self.reports if report.release.error == KILLS.format(number)]
         if self._are_essential(killed):
             return [report.name for report in killed]
@@ -123,7 +158,11 @@ class Holdings:
 
     def list_lacking(self, number: int) -> list[NodeReport]:
         """The nodes that do not hold this release."""
-        return [report for report in self.reports if number not in report.release.held and report.name not in self.ahead]
+        return [
+            report
+            for report in self.reports
+            if number not in report.release.held and report.name not in self.ahead
+        ]
 
     def begin_waiting(self) -> None:
         """Restart the waiting times for a new candidate."""
@@ -132,7 +171,8 @@ class Holdings:
     def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
         """Whether enough nodes hold this release for its canary or its use to begin.
 
-        All servers and more than half of the devices must hold it.  The other devices get PATIENCE_S.  A rollback waits only BACK_S.
+        All servers and more than half of the devices must hold it. The other devices get
+        PATIENCE_S. A rollback waits only BACK_S.
         """
         self._awaited_since_s = min(self._awaited_since_s, at_s)
         if at_s - self._started_at_s < GATHER_S:
@@ -140,5 +180,7 @@ class Holdings:
         late = self.list_lacking(number)
         if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
             return True
-        self._most_ready_since_s = math.inf if self._are_essential(late) else min(self._most_ready_since_s, at_s)
+        self._most_ready_since_s = (
+            math.inf if self._are_essential(late) else min(self._most_ready_since_s, at_s)
+        )
         return at_s - self._most_ready_since_s >= PATIENCE_S

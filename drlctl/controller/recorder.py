@@ -1,9 +1,11 @@
 """The folder of recorded requests, from which `drlctl train --site` fits the simulator.
 
-requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and outcome; no inputs and no replies
+requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and
+                               outcome; no inputs and no replies
 requests/MODEL/DEVICE.old      the lines before
 
-Each device has its own files for each model, and its own share of the write queue.  So a busy device pushes out only its own requests.
+Each device has its own files for each model, and its own share of the write queue. So a busy device
+pushes out only its own requests.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ REPLACED_AFTER_S = 3600.0
 """A further device replaces one that has had no request for so long."""
 RETRY_S = 60.0
 LINE_BYTES = 8192
-"""Assumed length of a line when the end of a file is read.  Lines have about 1,700 bytes."""
+"""Assumed length of a line when the end of a file is read. Lines have about 1,700 bytes."""
 MAX_WAITING, MAX_WAITING_OF_DEVICE = 1000, 200
 """Reports that may wait for the disk."""
 
@@ -62,16 +64,18 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recorder:
-    """Appends requests in a thread of its own.  If the disk is slow or full, it drops them."""
+    """Appends requests in a thread of its own. If the disk is slow or full, it drops them."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / REQUESTS_NAME
         self._num_waiting = Counter[str]()
         self._counting = threading.Lock()
-        self._thread: JobThread[Sequence[Recorded], None] = JobThread("recorder", self._write, lambda: None)
+        self._thread: JobThread[Sequence[Recorded], None] = JobThread(
+            "recorder", self._write, lambda: None
+        )
         self._is_failing = False
         self._left_out: set[tuple[str, str]] = set()
-        """Devices and models for which there was no room.  They are tried again at `_retry_at_s`."""
+        """Devices and models for which there was no room. They are tried again at `_retry_at_s`."""
         self._retry_at_s = 0.0
 
     def add(self, requests: Sequence[Recorded]) -> None:
@@ -79,11 +83,18 @@ class Recorder:
         if time.monotonic() >= self._retry_at_s:
             self._retry_at_s = time.monotonic() + RETRY_S
             self._left_out.clear()
-        requests = [one for one in requests if (one.device, one.observation.model) not in self._left_out]
+
+        requests = [
+            one for one in requests if (one.device, one.observation.model) not in self._left_out
+        ]
         if not requests:
             return
+
         with self._counting:
-            if self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE and self._num_waiting.total() < MAX_WAITING:
+            if (
+                self._num_waiting[requests[0].device] < MAX_WAITING_OF_DEVICE
+                and self._num_waiting.total() < MAX_WAITING
+            ):
                 self._num_waiting[requests[0].device] += 1
                 self._thread.submit(requests)
 
@@ -95,12 +106,19 @@ class Recorder:
         device = requests[0].device
         with self._counting:
             self._num_waiting -= Counter([device])
+
         try:
             for model in {one.observation.model for one in requests}:
-                self._append(device, model, [one for one in requests if one.observation.model == model])
+                self._append(
+                    device, model, [one for one in requests if one.observation.model == model]
+                )
         except OSError as exc:
             if not self._is_failing:
-                log.warning("requests are not recorded, because %s cannot be written: %s", self._folder, exc.strerror)
+                log.warning(
+                    "requests are not recorded, because %s cannot be written: %s",
+                    self._folder,
+                    exc.strerror,
+                )
             self._is_failing = True
         else:
             self._is_failing = False
@@ -132,13 +150,21 @@ class Recorder:
 
 
 def _make_file_name(name: str) -> str:
-    """A safe and distinct file name for a device or a model, whose own name may have any characters."""
+    """A safe and distinct file name for a device or a model, whose own name may have any
+    characters.
+    """
     return f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:40]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
 
 
 def read_by_device(folder: Path, model: str, number: int) -> list[list[Recorded]]:
-    """The last `number` requests for a model of each device that has any, the oldest first.  Damaged lines are skipped.  Raises OSError."""
-    found = (_read_last_requests(path, number) for path in sorted((folder / REQUESTS_NAME / _make_file_name(model)).glob(f"*{NEW}")))
+    """The last `number` requests for a model of each device that has any, the oldest first.
+
+    Damaged lines are skipped. Raises OSError.
+    """
+    found = (
+        _read_last_requests(path, number)
+        for path in sorted((folder / REQUESTS_NAME / _make_file_name(model)).glob(f"*{NEW}"))
+    )
     return [requests for requests in found if requests]
 
 

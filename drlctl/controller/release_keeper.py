@@ -1,8 +1,10 @@
-"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a rollout survives a restart.
+"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a
+rollout survives a restart.
 
-An order is the operator's instruction to bring a release into use.  Commands write it into the site's folder, each with a higher id.
-The supervisor is the part of the controller that rolls a release out.
-The controller calls `check` to find and load a new order's release, `take_loaded` to pass it on, and `save` to keep the progress.
+An order is the operator's instruction to bring a release into use. Commands write it into the
+site's folder, each with a higher id. The supervisor is the part of the controller that rolls a
+release out. The controller calls `check` to find and load a new order's release, `take_loaded` to
+pass it on, and `save` to keep the progress.
 """
 
 from __future__ import annotations
@@ -24,14 +26,21 @@ log = logging.getLogger(__name__)
 
 
 class ReleaseKeeper:
-    """Loads ordered releases in a thread, which calls `wake` when `take_loaded` is due.  One other thread calls the methods."""
+    """Loads ordered releases in a thread, which calls `wake` when `take_loaded` is due.
 
-    def __init__(self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]) -> None:
+    One other thread calls the methods.
+    """
+
+    def __init__(
+        self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]
+    ) -> None:
         self._source = source
         self._supervisor = supervisor
         self._thread = JobThread("releases", self._load, wake)
         self._seen_id = self._taken_id = source.state.order_id
-        """The ids of the last order that was read, and of the last one that was passed to the supervisor."""
+        """The ids of the last order that was read, and of the last one that was passed to the
+        supervisor.
+        """
         self._error = ""
         supervisor.restore(source.state)
         supervisor.limits = source.read_limits()
@@ -64,15 +73,22 @@ class ReleaseKeeper:
                 if isinstance(loaded, Exception):
                     raise loaded
                 self._supervisor.offer(loaded, order.mode)
-            except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
+            # Serving goes on with any content of those folders.
+            except Exception as exc:  # noqa: BLE001
                 self._supervisor.refuse(f"release {order.number}", _explain(exc))
 
     def save(self) -> None:
-        """Write the supervisor's state if it has changed.  On a full disk the rollout goes on, and a restart repeats a part of it."""
+        """Write the supervisor's state if it has changed.
+
+        On a full disk the rollout goes on, and a restart repeats a part of it.
+        """
         try:
             self._source.folder.save(self._supervisor.state(self._taken_id))
         except OSError as exc:
-            self._warn(f"the state of the rollout is not saved in {self._source.folder.path}: {exc.strerror}")
+            self._warn(
+                f"the state of the rollout is not saved in {self._source.folder.path}:"
+                f" {exc.strerror}"
+            )
 
     def _load(self, order: Order) -> tuple[Order, LoadedRelease | Exception]:
         try:
@@ -84,7 +100,8 @@ class ReleaseKeeper:
         """Offer the candidate from before the restart."""
         try:
             canary = msgspec.json.decode(state.canary, type=CanaryState | None)
-        except msgspec.MsgspecError:  # another version of drlctl has written it, and the canary begins again
+        # Another version of drlctl has written it, and the canary begins again.
+        except msgspec.MsgspecError:
             canary = None
         try:
             self._supervisor.offer(self._source.load(state.view.candidate), state.mode, canary)

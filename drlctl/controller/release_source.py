@@ -1,7 +1,8 @@
-"""Loads the releases in a site's folder for the controller: the one to start with, and those that should come into use.
+"""Loads the releases in a site's folder for the controller: the one to start with, and those that
+should come into use.
 
-An order is the operator's instruction to bring a release into use, as `drlctl release` and `drlctl rollback` leave it in the folder.
-Releases are numbered, and the number 0 stands for none.
+An order is the operator's instruction to bring a release into use, as `drlctl release` and
+`drlctl rollback` leave it in the folder. Releases are numbered, and the number 0 stands for none.
 """
 
 from __future__ import annotations
@@ -26,18 +27,24 @@ log = logging.getLogger(__name__)
 class ReleaseSource:
     """Loads and verifies releases, which is slow.
 
-    Raises InvalidBundle, InvalidProfile or InvalidRelease if there is nothing to start with, and InvalidConfig for a site in use.
+    Raises InvalidBundle, InvalidProfile or InvalidRelease if there is nothing to start with, and
+    InvalidConfig for a site in use.
     """
 
     def __init__(self, site: Path) -> None:
         self._keys = site / "keys"
         self.folder = ReleaseFolder(site)
         if not self.folder.numbers():
-            raise InvalidRelease(f"{site} has no release: make one with `drlctl release MODEL --site {site}`")
+            raise InvalidRelease(
+                f"{site} has no release: make one with `drlctl release MODEL --site {site}`"
+            )
+
         with ExitStack() as stack:
             stack.enter_context(occupy(self.folder.path, f"another controller serves {site}"))
             self.state, self.first = self._start_site()
-            """The state of the rollout at the start, and the release that the controller starts with."""
+            """The state of the rollout at the start, and the release that the controller starts
+            with.
+            """
             self._stack = stack.pop_all()
 
     def close(self) -> None:
@@ -47,7 +54,10 @@ class ReleaseSource:
     # ------------------------------------------------------------ the start
 
     def _start_site(self) -> tuple[RolloutState, LoadedRelease]:
-        """The state and the release to start with.  If the release in use is damaged, a newly ordered one replaces it."""
+        """The state and the release to start with.
+
+        If the release in use is damaged, a newly ordered one replaces it.
+        """
         state = self.folder.state()
         order = self.folder.read_last_order()
         try:
@@ -57,20 +67,36 @@ class ReleaseSource:
             if order.id <= state.order_id:  # no order is new
                 raise
             log.warning("release %d is not used: %s", state.view.present, exc)
-        # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
-        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(order.number or self.folder.numbers()[-1])
+
+        # No release is in use yet, or it is damaged. Start with the one that was ordered last, or
+        # else with the newest.
+        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(
+            order.number or self.folder.numbers()[-1]
+        )
 
     # ------------------------------------------------------------ the operator
 
     def load(self, number: int) -> LoadedRelease:
-        """A release of the folder, with its policies.  Raises InvalidRelease, InvalidBundle or InvalidProfile."""
+        """A release of the folder, with its policies.
+
+        Raises InvalidRelease, InvalidBundle or InvalidProfile.
+        """
         stored = self.folder.read(number, Keyring(self._keys).read_signers())
-        return LoadedRelease(stored, {model: self.folder.policy(stored.release, model) for model in stored.release.policies})
+        return LoadedRelease(
+            stored,
+            {model: self.folder.policy(stored.release, model) for model in stored.release.policies},
+        )
 
     def read_limits(self) -> bytes:
-        """The limits of the last order, for Rollouts.  They need only the release's signed document.  Empty if that is unreadable."""
+        """The limits of the last order, for Rollouts.
+
+        They need only the release's signed document. Empty if that is unreadable.
+        """
         try:
-            stored = self.folder.read(self.folder.read_last_order().number or self.first.release.number, Keyring(self._keys).read_signers())
+            stored = self.folder.read(
+                self.folder.read_last_order().number or self.first.release.number,
+                Keyring(self._keys).read_signers(),
+            )
             return msgspec.json.encode(read_limits(stored.release.site_config))
         except DrlctlError as exc:
             log.warning("the nodes keep their limits: %s", exc)

@@ -19,7 +19,10 @@ class Sender(NamedTuple):
 
     @property
     def bound_name(self) -> str:
-        """The name of the sender's key.  Empty if the sender may name itself: without keys, or with the controller's own key."""
+        """The name of the sender's key.
+
+        Empty if the sender may name itself: without keys, or with the controller's own key.
+        """
         if self.holder is None or self.holder.is_self:
             return ""
         return self.holder.name

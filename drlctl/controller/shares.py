@@ -1,6 +1,7 @@
 """A limit on the controller's time that one key may take while messages wait.
 
-ZeroMQ reads all connections in turn.  So a key with a thousand connections could delay each message of the others by a thousand of its own.
+ZeroMQ reads all connections in turn. So a key with a thousand connections could delay each message
+of the others by a thousand of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +12,10 @@ from drlctl.runtime.host.logs import log_state
 
 PERIOD_S = 1.0
 MAX_SPENT_S = 0.5
-"""Most time that one key's messages may take in a period.  Its further messages are dropped unread."""
+"""Most time that one key's messages may take in a period.
+
+Its further messages are dropped unread.
+"""
 
 
 class TimeShares:
@@ -27,11 +31,11 @@ class TimeShares:
         self._spent_s[name] += duration_s
 
     def clear(self) -> None:
-        """Reset the spent times.  Call it when no message waits, because then nobody was held up."""
+        """Reset the spent times. Call it when no message waits, because then nobody was held up."""
         self._spent_s.clear()
 
     def is_used_up(self, name: str, at_s: float) -> bool:
-        """Whether the key must wait for the next period.  The first time goes into the log."""
+        """Whether the key must wait for the next period. The first time goes into the log."""
         if at_s >= self._ends_at_s:
             self._ends_at_s = at_s + PERIOD_S
             self._spent_s.clear()
@@ -39,5 +43,9 @@ class TimeShares:
             return False
         if name not in self._logged:
             self._logged.add(name)
-            log_state("a key takes half of the controller's time, so further messages of it are dropped", {"key": name}, "warning")
+            log_state(
+                "a key takes half of the controller's time, so further messages of it are dropped",
+                {"key": name},
+                "warning",
+            )
         return True

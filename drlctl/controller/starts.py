@@ -1,7 +1,7 @@
 """Detects a node that keeps restarting, and two machines that share one key.
 
-Each report has the id of its process, called its instance.  A new id means a restart.  An earlier id that comes back means that two
-processes run at once.  `Holdings` keeps one Starts for each key.
+Each report has the id of its process, called its instance. A new id means a restart. An earlier id
+that comes back means that two processes run at once. `Holdings` keeps one Starts for each key.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from drlctl.runtime.messages import IDLE_PERIOD_S, NodeReport
 from drlctl.runtime.messages.health import Problem
 
 RESTARTS_S, MAX_RESTARTS = 900.0, 3
-"""MAX_RESTARTS restarts within RESTARTS_S are a problem.  A restart for the settings of a release does not count."""
+"""MAX_RESTARTS restarts within RESTARTS_S are a problem.
+
+A restart for the settings of a release does not count.
+"""
 OVERLAP_S = 5.0
 """The last report of an ended process may arrive so much later than the first of the next."""
 MAX_KEPT = 8
@@ -45,12 +48,27 @@ class Starts:
             self._started_at_s = at_s
         elif instance != self._instances[-1] and at_s - self._started_at_s > OVERLAP_S:
             self._doubled_at_s = at_s
-            self._instances.sort(key=instance.__eq__)  # moves it to the end, so that a report of the other process counts next
+            # Moves it to the end, so that a report of the other process counts next.
+            self._instances.sort(key=instance.__eq__)
         self._release = report.release.present
 
     def find_problems(self, name: str, at_s: float) -> Iterator[Problem]:
-        """The problems of the machine with this name: a key that two machines use, and frequent restarts."""
+        """The problems of the machine with this name: a key that two machines use, and frequent
+        restarts.
+        """
         if at_s - self._doubled_at_s < 2 * IDLE_PERIOD_S:
-            yield blame("key", name, f"runs on two machines with one key; run `drlctl remove {name}`, and give each a new token")
-        if (number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)) >= MAX_RESTARTS:
-            yield blame("restarts", name, f"has restarted {number} times in {RESTARTS_S / 60:g} minutes; check its log, memory and power")
+            yield blame(
+                "key",
+                name,
+                f"runs on two machines with one key; run `drlctl remove {name}`, and give each a"
+                " new token",
+            )
+        if (
+            number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)
+        ) >= MAX_RESTARTS:
+            yield blame(
+                "restarts",
+                name,
+                f"has restarted {number} times in {RESTARTS_S / 60:g} minutes; check its log,"
+                " memory and power",
+            )

@@ -1,4 +1,6 @@
-"""The summary of a controller's devices for `drlctl status`: totals, routes, and the worst problems."""
+"""The summary of a controller's devices for `drlctl status`: totals, routes, and the worst
+problems.
+"""
 
 from __future__ import annotations
 
@@ -21,23 +23,37 @@ REPORTED_DEVICES = 8
 
 
 def map_routes(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
-    """The routes of all devices, and where these requests went.  Any thread may call it."""
+    """The routes of all devices, and where these requests went. Any thread may call it."""
     sent = defaultdict[str, Counter[str]](Counter)
     for request in requests:
         sent[request.device][request.ended.route] += 1
-    return build_route_map({device.name: device.report.routes for device in supervisor.devices.copy().values()}, sent)
+    return build_route_map(
+        {device.name: device.report.routes for device in supervisor.devices.copy().values()}, sent
+    )
 
 
 def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -> ControllerReport:
     """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
     routes = map_routes(supervisor, supervisor.history.list_recent()[0])
-    own = ((device.name, node) for device in supervisor.devices.values() for node in device.report.nodes[:1])
-    gaps = [(name, "; ".join(found)[:MAX_ERROR_CHARS]) for name, node in own if (found := node.list_gaps())]
+    own = (
+        (device.name, node)
+        for device in supervisor.devices.values()
+        for node in device.report.nodes[:1]
+    )
+    gaps = [
+        (name, "; ".join(found)[:MAX_ERROR_CHARS])
+        for name, node in own
+        if (found := node.list_gaps())
+    ]
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),
-        device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
+        device_software=dict(
+            [(name, version) for name, version in software if version != SOFTWARE_VERSION][
+                :REPORTED_DEVICES
+            ]
+        ),
         device_gaps=dict(gaps[:REPORTED_DEVICES]),
         num_with_gaps=len(gaps),
         rollout=supervisor.view,

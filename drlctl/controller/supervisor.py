@@ -1,18 +1,23 @@
-"""The controller's logic, without sockets: it reads the reports of the nodes, and chooses the release that they run.
+"""The controller's logic, without sockets: it reads the reports of the nodes, and chooses the
+release that they run.
 
     report --> canary, recorder, metrics, dashboard --> rollout: the release in use, a candidate, and whose turn it is
 
-The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
-A release is a numbered set of model versions, policies and settings.  A new one is called the candidate, and takes these steps:
-    1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper passes it to `offer`
-    2. the nodes fetch it, if it has new models or a named policy: a rule, class or agent in place of a network (holdings.py)
+The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick`
+once a second. A release is a numbered set of model versions, policies and settings. A new one is
+called the candidate, and takes these steps:
+    1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper
+       passes it to `offer`
+    2. the nodes fetch it, if it has new models or a named policy: a rule, class or agent in place
+       of a network (holdings.py)
     3. it has a canary against the release in use, if its mode asks for one (canary.py)
     4. it comes into use, or is rolled back or withdrawn
 
-Devices decide and watch drift themselves, and their reports say what they did and saw.
-With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote in a canary.
+Devices decide and watch drift themselves, and their reports say what they did and saw. With keys, a
+device is its key: all connections of a key have one name, one entry in `devices`, and one vote in a
+canary.
 
-One thread calls the methods.  Other threads may read the attributes and properties.
+One thread calls the methods. Other threads may read the attributes and properties.
 """
 
 from __future__ import annotations
@@ -58,19 +63,30 @@ MAX_DEVICES = 2000
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
 MAX_LAG_S = 60.0
-"""Most extra time before a silent device is forgotten, while the controller is behind with reading the reports."""
+"""Most extra time before a silent device is forgotten, while the controller is behind with reading
+the reports.
+"""
 MAX_NAMED = 3
 """Most nodes that a message lists by name."""
 STUCK_S = 300.0
-"""A candidate that has waited for so long is a problem, and so is a node that still lacks the release."""
+"""A candidate that has waited for so long is a problem, and so is a node that still lacks the
+release.
+"""
 GUARDED_S = 900.0
-"""A release is rolled back if nodes crash with it (`Holdings.find_killed`) within this time after it came into use."""
+"""A release is rolled back if nodes crash with it (`Holdings.find_killed`) within this time after
+it came into use.
+"""
 FEW_DEVICES, ADVANCE_S = 64, 0.1
-"""With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart, because each step looks at all devices."""
+"""With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart, because
+each step looks at all devices.
+"""
 
 
 class Supervisor:
-    """Chooses the releases of the nodes, by what they report.  Times are those of `time.monotonic`."""
+    """Chooses the releases of the nodes, by what they report.
+
+    Times are those of `time.monotonic`.
+    """
 
     def __init__(
         self,
@@ -83,7 +99,10 @@ class Supervisor:
         self.loaded = loaded
         """The release in use."""
         self.limits = b""
-        """The owner's limits, as a Rollout has them.  Only orders change them, so no withdrawal or automatic rollback does."""
+        """The owner's limits, as a Rollout has them.
+
+        Only orders change them, so no withdrawal or automatic rollback does.
+        """
         self._candidate: Candidate | None = None
         self._earlier: tuple[int, ...] = ()
         """The numbers of the releases that were in use before, the oldest first."""
@@ -97,11 +116,17 @@ class Supervisor:
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
-        """The release to return to if nodes crash with the one in use; None at first, and after a rollback."""
+        """The release to return to if nodes crash with the one in use; None at first, and after a
+        rollback.
+        """
         self._has_failed = False
-        """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
+        """Whether the last order has ended with a release that was damaged, or that nodes could not
+        run.
+        """
         self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
-        """The times of the last tick, of the last change of the release in use, and of the last `offer`."""
+        """The times of the last tick, of the last change of the release in use, and of the last
+        `offer`.
+        """
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
         self._started = {"controller"}
@@ -131,14 +156,24 @@ class Supervisor:
             num_more_behind=num_more_behind,
         )
         if candidate:
-            return replace(view, phase="trial" if candidate.canary else "fetching", news=self._describe_progress(candidate))
+            return replace(
+                view,
+                phase="trial" if candidate.canary else "fetching",
+                news=self._describe_progress(candidate),
+            )
         return view
 
     def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.canary is None:
             late = [node.name for node in self.holdings.list_lacking(candidate.number)]
-            return f"{candidate.name} is being fetched" + (f": waiting for {_join_names(late)}" if late else "")
-        text = f"{candidate.name} is in canary: {candidate.canary.num_rounds} of {NUM_PAIRS} to {MAX_PAIRS} rounds measured"
+            return f"{candidate.name} is being fetched" + (
+                f": waiting for {_join_names(late)}" if late else ""
+            )
+
+        text = (
+            f"{candidate.name} is in canary: {candidate.canary.num_rounds} of {NUM_PAIRS} to"
+            f" {MAX_PAIRS} rounds measured"
+        )
         if not self.devices:
             return f"{text}; waiting for a device"
         if candidate.silent:
@@ -148,60 +183,120 @@ class Supervisor:
     @property
     def goals(self) -> tuple[GoalSummary, ...]:
         """How the devices stand with each goal."""
-        return summarise_goals({device.name: device.report.goals for device in self.devices.copy().values()})
+        return summarise_goals(
+            {device.name: device.report.goals for device in self.devices.copy().values()}
+        )
 
     def find_problems(self, at_s: float) -> list[Problem]:
-        """All problems of the site.  Any thread may call it."""
+        """All problems of the site. Any thread may call it."""
         problems = [*self.outer_problems, *self.holdings.find_problems(at_s)]
         for limit, reason in REASONS.items():
             if at_s - self.limited_at_s[limit] < TOLD_S:
                 problems.append(Problem("limit", "controller", f"{NOT_FOLLOWED}: {reason}"))
-        if (candidate := self._candidate) is not None and at_s - max(self._offered_at_s, candidate.counted_at_s) > STUCK_S:
-            problems.append(Problem("release", "controller", f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`"))
+
+        if (candidate := self._candidate) is not None and at_s - max(
+            self._offered_at_s, candidate.counted_at_s
+        ) > STUCK_S:
+            problems.append(
+                Problem(
+                    "release",
+                    "controller",
+                    f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`",
+                )
+            )
         elif self._has_failed:
             problems.append(
                 Problem(
                     "release",
                     "controller",
-                    f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with any new limits, by `drlctl rollback`",
+                    f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with"
+                    " any new limits, by `drlctl rollback`",
                 )
             )
+
         warnings = [policy.warning for policy in self.loaded.policies.values()]
         problems += [Problem("fallback", "controller", text) for text in warnings if text]
         nodes = self.holdings.reports
-        reports = {node.name: node for node in nodes} | {device.name: device.report for device in self.devices.copy().values()}
+        reports = {node.name: node for node in nodes} | {
+            device.name: device.report for device in self.devices.copy().values()
+        }
         number = self.loaded.release.number
         for name, report in reports.items():
             problems += judge_node(name, report)
             is_starting = isinstance(report, NodeReport) and not report.release.present
-            if report.release.present != number and not report.release.error and (is_starting or at_s - self._used_at_s > STUCK_S):
-                problems.append(blame("release", name, f"does not yet run release {number}; if that lasts, check its link and its log"))
+            if (
+                report.release.present != number
+                and not report.release.error
+                and (is_starting or at_s - self._used_at_s > STUCK_S)
+            ):
+                problems.append(
+                    blame(
+                        "release",
+                        name,
+                        f"does not yet run release {number}; if that lasts, check its link and its"
+                        " log",
+                    )
+                )
         return [*problems, *self._find_unreached(nodes)]
 
     def _find_unreached(self, nodes: Sequence[NodeReport]) -> list[Problem]:
-        """A problem for each server that no device reaches.  A device reports only the servers that have ever answered it."""
+        """A problem for each server that no device reaches.
+
+        A device reports only the servers that have ever answered it.
+        """
         topology = self.loaded.scenario.topology
-        reached = {route.edge for device in self.devices.copy().values() for route in device.report.routes}
-        # Nothing follows if no device reports a route, if the reports may be cut short, or if devices are bound to certain edges.
-        if not 0 < len(reached) < MAX_EDGES / 2 or any(group.edges for group in topology.devices.values()):
+        reached = {
+            route.edge for device in self.devices.copy().values() for route in device.report.routes
+        }
+
+        # Nothing follows if no device reports a route, if the reports may be cut short, or if
+        # devices are bound to certain edges.
+        if not 0 < len(reached) < MAX_EDGES / 2 or any(
+            group.edges for group in topology.devices.values()
+        ):
             return []
-        servers = [node.name for node in nodes if node.tier == "edge" or (node.tier == "cloud" and topology.has_direct_route)]
+
+        servers = [
+            node.name
+            for node in nodes
+            if node.tier == "edge" or (node.tier == "cloud" and topology.has_direct_route)
+        ]
         return [
-            blame("link", name, "is unreachable from devices; check its firewall and --address") for name in servers if name not in reached
+            blame("link", name, "is unreachable from devices; check its firewall and --address")
+            for name in servers
+            if name not in reached
         ]
 
     def tell_problems(self, at_s: float) -> None:
-        """Put the beginning and the end of each problem into the log and on the page.  The stages of a start are no warnings."""
+        """Put the beginning and the end of each problem into the log and on the page.
+
+        The stages of a start are no warnings.
+        """
         before = self._told
-        self._told = {(problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)}
+        self._told = {
+            (problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)
+        }
         heard = self.holdings.list_heard()
         self._started |= heard - {machine for machine, _ in self._told}
         for machine, topic in self._told.keys() - before.keys():
             is_starting = machine not in self._started and topic in ("down", "release", "link")
-            self._tell("problem detected", "problem", self._told[machine, topic], "info" if is_starting else "warning", machine)
+            self._tell(
+                "problem detected",
+                "problem",
+                self._told[machine, topic],
+                "info" if is_starting else "warning",
+                machine,
+            )
+
         for machine, topic in before.keys() - self._told.keys():
             is_back = topic == "down" and machine in heard
-            self._tell("problem resolved", "problem", f"{machine} is back online" if is_back else f"{topic} on {machine}", "info", machine)
+            self._tell(
+                "problem resolved",
+                "problem",
+                f"{machine} is back online" if is_back else f"{topic} on {machine}",
+                "info",
+                machine,
+            )
 
     # ------------------------------------------------------------ rollouts, questions and reports
 
@@ -223,10 +318,15 @@ class Supervisor:
         if sender.device_id not in self.devices and len(self.devices) >= MAX_DEVICES:
             self.limited_at_s["devices"] = at_s
             return
+
         known = self.devices.get(sender.device_id)
         self.history.count_attainment(report, known.report if known else None)
-        device = self.devices[sender.device_id] = ReportingDevice(sender.bound_name or report.name, sender, report, at_s)
-        node = NodeReport(name=device.name, tier="device", release=report.release, condition=report.condition)
+        device = self.devices[sender.device_id] = ReportingDevice(
+            sender.bound_name or report.name, sender, report, at_s
+        )
+        node = NodeReport(
+            name=device.name, tier="device", release=report.release, condition=report.condition
+        )
         self._update_holdings(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)
         if report.ended:
             with np.errstate(all="ignore"):  # devices may report any number
@@ -238,23 +338,35 @@ class Supervisor:
         self._update_holdings(sender, replace(report, name=sender.bound_name or report.name), at_s)
         self._advance(at_s)
 
-    def _update_holdings(self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0) -> None:
+    def _update_holdings(
+        self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0
+    ) -> None:
         node_id = sender.device_id if sender.bound_name else report.name
-        if not self.holdings.read(node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S):
+        if not self.holdings.read(
+            node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S
+        ):
             self.limited_at_s["devices"] = at_s
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
-        """Forget silent nodes, and advance canary and timeline.  Reports of the last `lag_s` seconds may still be unread."""
+        """Forget silent nodes, and advance canary and timeline.
+
+        Reports of the last `lag_s` seconds may still be unread.
+        """
         self._now_s = at_s
         if lag_s > SILENT_S:
             self.limited_at_s["time"] = at_s
+
         read_until_s = at_s - min(lag_s, MAX_LAG_S)
         self.holdings.tick(read_until_s)
         if self._candidate is not None:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
+
         for device_id, device in list(self.devices.items()):
-            if read_until_s - device.heard_at_s > SILENT_S + (IDLE_PERIOD_S if device.report.is_idle else 0.0):
+            if read_until_s - device.heard_at_s > SILENT_S + (
+                IDLE_PERIOD_S if device.report.is_idle else 0.0
+            ):
                 del self.devices[device_id]
+
         self._withdraw_crashing_release()
         self._advance(at_s)
         self.history.extend_timeline(self.devices.values(), self.loaded)
@@ -263,8 +375,16 @@ class Supervisor:
         number = self.loaded.release.number
         if self._candidate is not None:
             if killed := self.holdings.find_killed(self._candidate.number):
-                self._fail(self._candidate, "withdrawn", f"on {_join_names(killed)}, {KILLS.format(self._candidate.number)}")
-        elif self._previous is not None and self._now_s - self._used_at_s < GUARDED_S and (killed := self.holdings.find_killed(number)):
+                self._fail(
+                    self._candidate,
+                    "withdrawn",
+                    f"on {_join_names(killed)}, {KILLS.format(self._candidate.number)}",
+                )
+        elif (
+            self._previous is not None
+            and self._now_s - self._used_at_s < GUARDED_S
+            and (killed := self.holdings.find_killed(number))
+        ):
             back = Candidate(self._previous, self.loaded, "back")
             self._use(back)
             self._fail(back, "in use again", f"on {_join_names(killed)}, {KILLS.format(number)}")
@@ -280,9 +400,15 @@ class Supervisor:
             del self.devices[device_id]
 
     def _advance(self, at_s: float) -> None:
-        """Take the candidate's next step if it is due.  While it is being fetched, it fails if half of the devices refuse its named policy."""
-        if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
+        """Take the candidate's next step if it is due.
+
+        While it is being fetched, it fails if half of the devices refuse its named policy.
+        """
+        if (candidate := self._candidate) is None or (
+            len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S
+        ):
             return
+
         self._advanced_at_s = at_s
         if candidate.canary is not None:
             candidate.canary.advance((device.name for device in self.devices.values()), at_s)
@@ -291,15 +417,29 @@ class Supervisor:
         elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.mode == "back"):
             self._begin(candidate)
         else:
-            refusing = [device for device in self.devices.values() if device.report.release.error.startswith(REFUSAL)]
-            if refusing and 2 * len(refusing) >= len(self.devices) and self.loaded.release.number in refusing[0].report.release.held:
-                self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
+            refusing = [
+                device
+                for device in self.devices.values()
+                if device.report.release.error.startswith(REFUSAL)
+            ]
+            if (
+                refusing
+                and 2 * len(refusing) >= len(self.devices)
+                and self.loaded.release.number in refusing[0].report.release.held
+            ):
+                self._fail(
+                    candidate,
+                    "withdrawn",
+                    f"on {refusing[0].name}, {refusing[0].report.release.error}",
+                )
 
     def _count_requests(self, device: ReportingDevice) -> None:
-        """Pass the ended requests of a device's report to the canary, the metrics, the dashboard and the recorder.
+        """Pass the ended requests of a device's report to the canary, the metrics, the dashboard
+        and the recorder.
 
-        A request's origin says how it got its decision: the observation, the policy and the reason.  Requests without one, such as
-        those that came with a decision, count only for the cost metric and the dashboard.
+        A request's origin says how it got its decision: the observation, the policy and the reason.
+        Requests without one, such as those that came with a decision, count only for the cost
+        metric and the dashboard.
         """
         report = device.report
         origins = report.origins_by_id
@@ -312,20 +452,33 @@ class Supervisor:
                 candidate.count(device.name, ended, origin, device.heard_at_s)
                 if candidate.loaded.find_policy(origin):
                     loaded = candidate.loaded
-            # A request without a decision, or for an unknown model, is priced as one for the first model.
-            comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(iter(loaded.comparers.values()))
+
+            # A request without a decision, or for an unknown model, is priced as one for the first
+            # model.
+            comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(
+                iter(loaded.comparers.values())
+            )
             cost = comparer.compute_cost(ended)
-            shown_cost = cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
+            shown_cost = (
+                cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
+            )
             self._metrics.cost.observe(shown_cost)
             if origin is None:
                 self.history.add(device.name, ended, shown_cost)
                 continue
             if ended.decision is not None:
                 self._metrics.decisions.labels(ended.decided_by, origin.reason).inc()
+
             observation = origin.observation
             speeds = read_reported_speeds(report.nodes, observation.version)
             policy = loaded.find_policy(origin)
-            self.history.add(device.name, ended, shown_cost, origin, policy and DecisionBasis(policy, speeds, report.drift))
+            self.history.add(
+                device.name,
+                ended,
+                shown_cost,
+                origin,
+                policy and DecisionBasis(policy, speeds, report.drift),
+            )
             in_use = self.loaded.policies.get(observation.model)
             if in_use is not None and in_use.cost_model.fits_version(observation.version):
                 recorded.append(
@@ -342,20 +495,28 @@ class Supervisor:
                         num_omitted=0 if recorded else report.num_omitted,
                     )
                 )
+
         if self._recorder is not None:
             self._recorder.add(recorded)
 
     # ------------------------------------------------------------ changing the release
 
-    def offer(self, loaded: LoadedRelease, mode: RolloutMode = "trial", canary: CanaryState | None = None) -> None:
-        """Bring a release into use, in place of any other candidate.  `trial`: from before a restart."""
+    def offer(
+        self, loaded: LoadedRelease, mode: RolloutMode = "trial", canary: CanaryState | None = None
+    ) -> None:
+        """Bring a release into use, in place of any other candidate.
+
+        `trial`: from before a restart.
+        """
         candidate = Candidate(loaded, self.loaded, mode, canary)
         self._withdraw()
         self._has_failed = False
         self._offered_at_s = self._now_s
+
         # An order for the release in use only withdraws the candidate.
         if candidate.number == self.loaded.release.number:
             return
+
         self._candidate = candidate
         if candidate.canary is not None:  # it goes on from before a restart
             return
@@ -366,7 +527,7 @@ class Supervisor:
             self._begin(candidate)
 
     def refuse(self, name: str, reason: str) -> None:
-        """Record that the named release cannot be used.  An earlier candidate is withdrawn too."""
+        """Record that the named release cannot be used. An earlier candidate is withdrawn too."""
         self._withdraw()
         self._metrics.candidates["refused"].inc()
         self._has_failed = True
@@ -375,10 +536,14 @@ class Supervisor:
 
     def state(self, order_id: int) -> RolloutState:
         """What `restore` and `offer` need after a restart."""
-        state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view, has_failed=self._has_failed)
+        state = RolloutState(
+            order_id=order_id, earlier=self._earlier, view=self.view, has_failed=self._has_failed
+        )
         if (candidate := self._candidate) is None:
             return state
-        canary = msgspec.json.encode(candidate.canary.state if candidate.canary is not None else None)
+        canary = msgspec.json.encode(
+            candidate.canary.state if candidate.canary is not None else None
+        )
         return replace(state, mode=candidate.mode, canary=msgspec.Raw(canary))
 
     def restore(self, state: RolloutState) -> None:
@@ -388,13 +553,20 @@ class Supervisor:
         self._last_verdict = "" if state.view.candidate else state.view.news
 
     def _begin(self, candidate: Candidate) -> None:
-        """Start the candidate's canary, or put it into use if it needs none.  The nodes already have its models."""
+        """Start the candidate's canary, or put it into use if it needs none.
+
+        The nodes already have its models.
+        """
         if candidate.mode == "trial":
             candidate.begin_canary()
             self._tell("canary started", "release", candidate.name)
         else:
             self._use(candidate)
-            self._end(candidate, "in use", "a rollback was ordered" if candidate.mode == "back" else "no canary was needed")
+            self._end(
+                candidate,
+                "in use",
+                "a rollback was ordered" if candidate.mode == "back" else "no canary was needed",
+            )
 
     def _withdraw(self) -> None:
         if self._candidate is not None:
@@ -404,12 +576,22 @@ class Supervisor:
         if verdict.result == "accepted":
             self._use(candidate)
         self._metrics.candidates[verdict.result].inc()
-        self._end(candidate, verdict.result.replace("_", " "), verdict.reason, "info" if verdict.result == "accepted" else "warning")
+        self._end(
+            candidate,
+            verdict.result.replace("_", " "),
+            verdict.reason,
+            "info" if verdict.result == "accepted" else "warning",
+        )
 
     def _use(self, candidate: Candidate) -> None:
-        """Make the candidate the release in use.  A rollback drops it and all later releases from `_earlier`."""
+        """Make the candidate the release in use.
+
+        A rollback drops it and all later releases from `_earlier`.
+        """
         if candidate.mode == "back":
-            self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
+            self._earlier = tuple(
+                itertools.takewhile(lambda number: number != candidate.number, self._earlier)
+            )
         else:
             self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
         self._previous = self.loaded if candidate.mode != "back" else None
@@ -422,11 +604,15 @@ class Supervisor:
         self.history.note(self._last_verdict)
         log_state(f"a candidate is {result}", {"release": candidate.name, "reason": reason}, level)
 
-    def _tell(self, text: str, name: str, value: str, level: str = "info", device: str = "") -> None:
-        """Put a change into the log and on the page.  `device`: the one that has caused it."""
+    def _tell(
+        self, text: str, name: str, value: str, level: str = "info", device: str = ""
+    ) -> None:
+        """Put a change into the log and on the page. `device`: the one that has caused it."""
         log_state(text, {name: value}, level)
         self.history.note(f"{text}: {value}", device)
 
 
 def _join_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:MAX_NAMED]) + (f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else "")
+    return ", ".join(names[:MAX_NAMED]) + (
+        f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    )

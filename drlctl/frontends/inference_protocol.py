@@ -1,13 +1,18 @@
-"""The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for binary tensors and classification.
+"""The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for
+binary tensors and classification.
 
-This module only converts, and http/api.py serves the requests.  `read_request` turns a body into the input for drlctl's client, and
-`encode_outputs` turns the response's tensors into the parts of a response.  `describe_model` and `describe_config` give a model's metadata.
-They all read the model's manifest.  Its `own_inputs` are those of a user's network; a model without them has only `input_types`.
+This module only converts, and http/api.py serves the requests. `read_request` turns a body into the
+input for drlctl's client, and `encode_outputs` turns the response's tensors into the parts of a
+response. `describe_model` and `describe_config` give a model's metadata. They all read the model's
+manifest. Its `own_inputs` are those of a user's network; a model without them has only
+`input_types`.
 
-A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.  Each element of the type BYTES is
-preceded by its length in four bytes.  Such elements are texts, or one whole file for a model that takes images or sounds.
-Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md; github.com/triton-inference-server/server,
-docs/protocol/extension_binary_data.md and extension_classification.md.
+A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.
+Each element of the type BYTES is preceded by its length in four bytes. Such elements are texts, or
+one whole file for a model that takes images or sounds.
+Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md;
+github.com/triton-inference-server/server, docs/protocol/extension_binary_data.md and
+extension_classification.md.
 """
 
 from __future__ import annotations
@@ -33,7 +38,10 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 MAX_TEXTS = 65_536
 """Most elements of a tensor of the type BYTES."""
 MAX_BATCH_SIZE = 1024
-"""The batch size that clients are told for a model that takes batches.  Only the size of a request really limits a batch."""
+"""The batch size that clients are told for a model that takes batches.
+
+Only the size of a request really limits a batch.
+"""
 _TEXT_OR_NOT_FINITE = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)')
 """Matches a JSON string, so that its content is skipped, or as group 1 a bare NaN or Infinity."""
 _Float = float | Literal["NaN", "Infinity", "-Infinity"] | None
@@ -84,7 +92,10 @@ class EncodedOutputs(NamedTuple):
 
 
 def describe_model(manifest: Manifest) -> dict[str, object]:
-    """The protocol's metadata of a model.  A model that a user has added has the inputs and outputs of its file."""
+    """The protocol's metadata of a model.
+
+    A model that a user has added has the inputs and outputs of its file.
+    """
     return {
         "name": manifest.model,
         "versions": [manifest.version],
@@ -103,19 +114,30 @@ def _describe_tensor(tensor: TensorType) -> dict[str, Any]:
 
 
 def describe_config(manifest: Manifest) -> dict[str, object]:
-    """The part of Triton's model configuration that clients read.  Its shapes lack the axis of batches."""
+    """The part of Triton's model configuration that clients read.
+
+    Its shapes lack the axis of batches.
+    """
     first_axis = int(_takes_batches(manifest))
-    exported = {"args": {"dynamic": bool(first_axis)}, **manifest.metadata}  # older files of Ultralytics lack `args`
+    # Older files of Ultralytics lack `args`.
+    exported = {"args": {"dynamic": bool(first_axis)}, **manifest.metadata}
 
     def describe(tensor: TensorType) -> dict[str, object]:
         name, datatype, shape = _describe_tensor(tensor).values()
-        return {"name": name, "data_type": f"TYPE_{datatype.replace(BYTES, 'STRING')}", "dims": shape[first_axis:]}
+        return {
+            "name": name,
+            "data_type": f"TYPE_{datatype.replace(BYTES, 'STRING')}",
+            "dims": shape[first_axis:],
+        }
 
     return {
         "name": manifest.model,
         "platform": "drlctl",
         "max_batch_size": MAX_BATCH_SIZE if first_axis else 0,
-        "input": [describe(each) | {"format": "FORMAT_NONE"} for each in manifest.own_inputs or manifest.input_types],
+        "input": [
+            describe(each) | {"format": "FORMAT_NONE"}
+            for each in manifest.own_inputs or manifest.input_types
+        ],
         "output": [describe(each) for each in manifest.output_types],
         "parameters": {"metadata": {"string_value": repr(exported)}} if manifest.metadata else {},
     }
@@ -123,32 +145,51 @@ def describe_config(manifest: Manifest) -> dict[str, object]:
 
 def _takes_batches(manifest: Manifest) -> bool:
     """Whether all tensors have a free first axis, which is how Triton decides it for an ONNX file."""
-    return all(tensor.shape and tensor.shape[0] is None for tensor in (*manifest.own_inputs, *manifest.output_types))
+    return all(
+        tensor.shape and tensor.shape[0] is None
+        for tensor in (*manifest.own_inputs, *manifest.output_types)
+    )
 
 
 # ---------------------------------------------------------------- requests
 
 
-def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tuple[InferenceRequest, Data]:
-    """A request, and its input for the client.  `binary`: what follows the JSON.  Raises InvalidInput."""
+def read_request(
+    text: memoryview, binary: memoryview, manifest: Manifest
+) -> tuple[InferenceRequest, Data]:
+    """A request, and its input for the client.
+
+    `binary`: what follows the JSON. Raises InvalidInput.
+    """
     request = _decode(_quote_not_finite(bytes(text)), InferenceRequest, "the request")
     for wanted in request.outputs or ():
         if wanted.name not in manifest.output_names:
             raise InvalidInput(describe_unknown_name("output", wanted.name, manifest.output_names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
+
     names = [given.name for given in request.inputs]
     is_only_input = len(names) == len(manifest.input_names) == 1  # it may have any name
     are_texts = manifest.text is not None and tuple(sorted(names)) == TEXT_FIELDS[: len(names)]
     if not (is_only_input or are_texts) and sorted(names) != sorted(manifest.input_names):
-        raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
+        raise InvalidInput(
+            f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got"
+            f" {', '.join(names)}"
+        )
+
     inputs: dict[str, Any] = {}
     for given in request.inputs:
         size = given.parameters.binary_data_size if given.parameters is not None else None
         if size is not None and size > len(binary):
-            raise InvalidInput(f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes are left in the body")
-        inputs[given.name] = _read_input(given, binary[:size] if size is not None else None, takes_files(manifest))
+            raise InvalidInput(
+                f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes"
+                " are left in the body"
+            )
+        inputs[given.name] = _read_input(
+            given, binary[:size] if size is not None else None, takes_files(manifest)
+        )
         binary = binary[size or 0 :]
+
     if binary:
         raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
     return request, inputs if len(inputs) > 1 else inputs[names[0]]
@@ -164,23 +205,34 @@ class _Texts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_plain_texts(body: bytearray) -> dict[str, str] | None:
-    """The texts in JSON like {"text": ..., "text_pair": ...}; None if it has the protocol's `inputs`.  Raises InvalidInput."""
+    """The texts in JSON like {"text": ..., "text_pair": ...}.
+
+    The result is None if it has the protocol's `inputs`.
+    Raises InvalidInput.
+    """
     try:
         if msgspec.json.decode(body, type=_JsonKeys).inputs:
             return None
         texts = msgspec.json.decode(body, type=_Texts)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
-        raise InvalidInput(f"expected JSON with `text` and perhaps `text_pair`, or a body of the type text/plain: {exc}") from exc
+        raise InvalidInput(
+            "expected JSON with `text` and perhaps `text_pair`, or a body of the type text/plain:"
+            f" {exc}"
+        ) from exc
     return {name: text for name, text in msgspec.structs.asdict(texts).items() if text is not None}
 
 
 def takes_files(manifest: Manifest) -> bool:
-    """Whether an input of the type BYTES is an image or sound file for this model, and no list of texts."""
-    return len(manifest.input_names) == 1 and (manifest.images is not None or manifest.sampling_rate_hz > 0)
+    """Whether an input of the type BYTES is an image or sound file for this model, and no list of
+    texts.
+    """
+    return len(manifest.input_names) == 1 and (
+        manifest.images is not None or manifest.sampling_rate_hz > 0
+    )
 
 
 def _quote_not_finite(text: bytes) -> bytes:
-    """Turn NaN and Infinity into texts.  Python's clients write them bare, which is no JSON."""
+    """Turn NaN and Infinity into texts. Python's clients write them bare, which is no JSON."""
     if b"NaN" not in text and b"Infinity" not in text:
         return text
     quoted = bytearray()  # re.sub would need 80 times the memory
@@ -196,35 +248,53 @@ def _read_input(given: _Input, binary: memoryview | None, may_be_file: bool) -> 
     if given.datatype not in DATATYPES:
         raise InvalidInput(describe_unknown_name("datatype", given.datatype, DATATYPES))
     if (binary is None) == (not given.data):  # neither or both
-        raise InvalidInput(f"input {given.name!r} needs either `data` or the parameter `binary_data_size`")
+        raise InvalidInput(
+            f"input {given.name!r} needs either `data` or the parameter `binary_data_size`"
+        )
     if given.datatype == BYTES and may_be_file:
         return _read_file(given, binary)
+
     try:
         if given.datatype == BYTES:
-            check_free_memory(f"input {given.name!r}", 12 * len(binary or given.data))  # three copies, with 4 bytes per character
-            values = _pack_texts(_read_json_texts(given) if binary is None else [each.decode() for each in _split_elements(binary)])
+            # Three copies, with 4 bytes per character.
+            check_free_memory(f"input {given.name!r}", 12 * len(binary or given.data))
+            values = _pack_texts(
+                _read_json_texts(given)
+                if binary is None
+                else [each.decode() for each in _split_elements(binary)]
+            )
         elif binary is None:
             values = _read_json_numbers(given, np.dtype(DATATYPES[given.datatype]))
         else:
             values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
         if values.size != math.prod(given.shape):
             raise ValueError(f"it has {values.size} values")
-        # Axes of length 0 are left out, because a model that sums along them gets a tensor with the size of the others.
+        # Axes of length 0 are left out, because a model that sums along them gets a tensor with the
+        # size of the others.
         if math.prod(filter(None, given.shape)) * values.itemsize > MAX_TENSOR_BYTES:
             raise ValueError("its shape is too large")
         return values.reshape(given.shape)
     except (ValueError, ArithmeticError) as exc:
-        raise InvalidTensor(f"input {given.name!r} is no tensor {given.datatype}{list(given.shape)}: {exc}") from exc
+        raise InvalidTensor(
+            f"input {given.name!r} is no tensor {given.datatype}{list(given.shape)}: {exc}"
+        ) from exc
 
 
 def _read_file(given: _Input, binary: memoryview | None) -> bytes:
-    """Read an image or sound file from a tensor with one element.  In JSON, the element is in Base64."""
+    """Read an image or sound file from a tensor with one element.
+
+    In JSON, the element is in Base64.
+    """
     if binary is None:
         files = _decode(given.data, list[str], f"input {given.name!r}")
     else:
         files = _split_elements(binary, MAX_BATCH_SIZE)
     if len(files) != 1 or math.prod(given.shape) != 1:
-        raise InvalidTensor(f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the shape {list(given.shape)}")
+        raise InvalidTensor(
+            f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the"
+            f" shape {list(given.shape)}"
+        )
+
     try:
         if isinstance(files[0], str):
             return base64.b64decode(files[0], validate=True)
@@ -234,7 +304,7 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
 
 
 def _read_json_texts(given: _Input) -> list[Any]:
-    """The values of a flat or nested list, in their order.  Raises ValueError."""
+    """The values of a flat or nested list, in their order. Raises ValueError."""
     text = bytes(given.data)
     if text.count(b"[") + text.count(b"{") > 2 * MAX_TEXTS:  # each would take 60 bytes
         raise ValueError("it has too many brackets; send it as binary data")
@@ -245,16 +315,27 @@ def _read_json_texts(given: _Input) -> list[Any]:
 
 
 def _read_json_numbers(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
-    """The numbers of a flat or nested list, parsed without building the inner lists.  Raises ValueError or ArithmeticError."""
+    """The numbers of a flat or nested list, parsed without building the inner lists.
+
+    Raises ValueError or ArithmeticError.
+    """
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
-    check_free_memory(f"input {given.name!r}", 40 * flat.count(b","))  # each number is an object at first
-    values = _decode(flat, list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
+    # Each number is an object at first.
+    check_free_memory(f"input {given.name!r}", 40 * flat.count(b","))
+    values = _decode(
+        flat,
+        list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int],
+        f"input {given.name!r}",
+    )
     with np.errstate(over="raise"):
         return np.array(values, dtype)
 
 
 def _pack_texts(values: list[Any]) -> np.ndarray:
-    """Pack texts into an array, in which each takes as much memory as the longest.  Raises ValueError."""
+    """Pack texts into an array, in which each takes as much memory as the longest.
+
+    Raises ValueError.
+    """
     if not all(isinstance(value, str) and "\0" not in value for value in values):
         raise ValueError("it has a value that is no text, or a text with a NUL character")
     num_bytes = 4 * len(values) * max(map(len, values), default=0)
@@ -269,7 +350,10 @@ def _split_elements(binary: memoryview, max_elements: int = MAX_TEXTS) -> list[b
     while binary:
         end = 4 + int.from_bytes(binary[:4], "little")
         if end > len(binary) or len(elements) == max_elements:
-            raise InvalidTensor(f"a tensor of the type BYTES has at most {max_elements} elements, each after its length in four bytes")
+            raise InvalidTensor(
+                f"a tensor of the type BYTES has at most {max_elements} elements, each after its"
+                " length in four bytes"
+            )
         elements.append(bytes(binary[4:end]))
         binary = binary[end:]
     return elements
@@ -285,40 +369,63 @@ def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any
 # ---------------------------------------------------------------- answers
 
 
-def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, manifest: Manifest) -> EncodedOutputs:
-    """Encode the outputs that the request asks for; without a request, all in JSON.  Raises InvalidInput for a classification of texts."""
+def encode_outputs(
+    tensors: Mapping[str, np.ndarray], request: InferenceRequest | None, manifest: Manifest
+) -> EncodedOutputs:
+    """Encode the outputs that the request asks for; without a request, all in JSON.
+
+    Raises InvalidInput for a classification of texts.
+    """
     named = {wanted.name: wanted for wanted in (request and request.outputs) or ()}
-    all_binary = request is not None and not named and (request.parameters or {}).get("binary_data_output") is True
+    all_binary = (
+        request is not None
+        and not named
+        and (request.parameters or {}).get("binary_data_output") is True
+    )
     encoded = EncodedOutputs([], [])
     for wanted in named.values() or map(_WantedOutput, tensors):
         parameters = wanted.parameters or _OutputParameters()
         tensor = tensors[wanted.name]
         if parameters.classification:
-            # `reading.outputs[0]` is the index of the output with the classes' scores.  A binary classifier has one score for two classes.
+            # `reading.outputs[0]` is the index of the output with the classes' scores. A binary
+            # classifier has one score for two classes.
             reading = manifest.reading
             has_classes = wanted.name == manifest.output_names[reading.outputs[0]]
             if reading.is_binary and has_classes:
                 tensor = reading.expand_scores(tensor.reshape(-1, 1))
             tensor = _format_top_classes(
-                tensor, parameters.classification, manifest.classes if has_classes else (), _takes_batches(manifest)
+                tensor,
+                parameters.classification,
+                manifest.classes if has_classes else (),
+                _takes_batches(manifest),
             )
+
         datatype = BYTES if tensor.dtype.kind == "U" else DATATYPE_NAMES[tensor.dtype.name]
-        described: dict[str, object] = {"name": wanted.name, "datatype": datatype, "shape": tensor.shape}
+        described: dict[str, object] = {
+            "name": wanted.name,
+            "datatype": datatype,
+            "shape": tensor.shape,
+        }
         if all_binary or parameters.binary_data:
             encoded.binary.append(_to_binary(tensor))
             described["parameters"] = {"binary_data_size": len(encoded.binary[-1])}
         elif request is not None and tensor.dtype.kind == "f" and not np.isfinite(tensor).all():
-            described["data"] = msgspec.Raw(json.dumps(tensor.reshape(-1).tolist()))  # NaN and Infinity, as from Triton
+            # NaN and Infinity, as from Triton.
+            described["data"] = msgspec.Raw(json.dumps(tensor.reshape(-1).tolist()))
         else:
             described["data"] = tensor.reshape(-1).tolist()
         encoded.described.append(described)
     return encoded
 
 
-def _format_top_classes(tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool) -> np.ndarray:
+def _format_top_classes(
+    tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool
+) -> np.ndarray:
     """The largest values as `value:index:name`, str [count]; [N, count] for a batch."""
     if tensor.dtype.kind == "U" or not tensor.size:
-        raise InvalidInput(f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}")
+        raise InvalidInput(
+            f"a classification needs an output with numbers, got {tensor.dtype}{list(tensor.shape)}"
+        )
     rows = tensor.reshape(len(tensor) if is_batch else 1, -1)
     if len(classes) == rows.shape[1]:
         names = dict(enumerate(f":{name}" for name in classes))

@@ -9,11 +9,14 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 
 def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str, object]:
-    """The classes or objects, or the outputs of another kind of model, and the parts of the input that the model did not get."""
+    """The classes or objects, or the outputs of another kind of model, and the parts of the input
+    that the model did not get.
+    """
     if manifest.prediction_type in (CLASS, LABELS, BOXES):
         outputs = {}
     else:
         outputs = {"outputs": encode_outputs(response.tensors, None, manifest).described}
+
     return {
         "prediction": response.prediction,
         "confidence": response.confidence,
@@ -25,7 +28,7 @@ def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str
 
 
 def report_computation(response: InferenceResponse) -> dict[str, str | float | bool]:
-    """Where, how and how fast the response was computed.  A repeated response has no decision."""
+    """Where, how and how fast the response was computed. A repeated response has no decision."""
     outcome = response.outcome
     decision = outcome.decision
     return {

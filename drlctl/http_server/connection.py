@@ -1,7 +1,9 @@
-"""One HTTP/1.1 connection, with limits on headers, pipelined requests, unread bodies and unsent responses.
+"""One HTTP/1.1 connection, with limits on headers, pipelined requests, unread bodies and unsent
+responses.
 
-httptools parses the bytes and calls the `on_` methods. One task answers the connection's requests in order. The application gets each
-request once its headers are complete, so it can refuse one without reading the body. If the client disconnects, the task is cancelled.
+httptools parses the bytes and calls the `on_` methods. One task answers the connection's requests
+in order. The application gets each request once its headers are complete, so it can refuse one
+without reading the body. If the client disconnects, the task is cancelled.
 
 Until the application trusts a connection, its bytes are decrypted and parsed in slices, as the
 strangers' budget allows (stranger_budget.py). The rest of a refused stranger's body is neither.
@@ -32,17 +34,25 @@ log = logging.getLogger(__name__)
 
 MAX_HEADER_BYTES = 1 << 16
 MAX_HEADERS = 100
-"""Most headers of a request, the same limit as in Apache. A header takes 4 bytes on the wire, and 100 in memory."""
+"""Most headers of a request, the same limit as in Apache.
+
+A header takes 4 bytes on the wire, and 100 in memory.
+"""
 MAX_PATH_BYTES = 1 << 10
-"""Decoding a path blocks the event loop for about 1 µs per percent sign, before any access check."""
+"""Decoding a path blocks the event loop for about 1 µs per percent sign, before any access check.
+"""
 MAX_PIPELINED = 16
 """Most requests of a connection that wait for the response to an earlier one."""
 MAX_UNREAD_BYTES = 1 << 16
 """A connection stops reading while more bytes than this wait for the application."""
 MAX_UNSENT_BYTES = 128 << 20
-"""Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
+"""Most unsent bytes of responses on all connections together, not counting the connection with the
+newest response.
+"""
 MAX_CONNECTIONS = 400
-"""Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
+"""Beyond this number, a new connection ends an old one, so that silent clients neither use up files
+nor lock others out.
+"""
 SLICE_BYTES = 1 << 14
 """The most bytes of a stranger that are parsed at once. The worst take about a millisecond."""
 OVERHEAD_S = 1e-4
@@ -64,7 +74,8 @@ class HttpRequest(msgspec.Struct, kw_only=True):
     expects_continue: bool
     """Whether the client waits for status 100 before it sends the body."""
     unread: bytearray = bytearray()
-    """The part of the body that has arrived, and that `HttpConnection.read` has not returned yet."""
+    """The part of the body that has arrived, and that `HttpConnection.read` has not returned yet.
+    """
     received_at_s: float = 0.0
     """When the end of the body reached this host, by `perf_counter`; 0 until it has been read."""
 
@@ -133,21 +144,37 @@ class HttpConnection(asyncio.Protocol):
 
     def _start_parser(self) -> None:
         self._parser = httptools.HttpRequestParser(self)
-        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignores bytes after a connection's last request
+        # Ignores bytes after a connection's last request.
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
 
     def _choose_to_end(self) -> HttpConnection:
-        """The least recently used untrusted connection of the host that has most of them. If few are untrusted, that of all idle ones."""
+        """The least recently used untrusted connection of the host that has most of them.
+
+        If few are untrusted, that of all idle ones.
+        """
         by_age = sorted(self._connections, key=lambda each: each._used_at_s)
         strangers = [each for each in by_age if not each.is_trusted]
         if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
-            # If all wait for responses, the newest request goes. The oldest is being computed, so ending it would waste the node's time.
-            others = [each for each in by_age if each._is_answered or not (each._requests and each._requests[0].received_at_s)]
-            return min(others, key=lambda each: each.task is not None and not each._is_answered, default=by_age[-1])
+            # If all wait for responses, the newest request goes. The oldest is being computed, so
+            # ending it would waste the node's time.
+            others = [
+                each
+                for each in by_age
+                if each._is_answered or not (each._requests and each._requests[0].received_at_s)
+            ]
+            return min(
+                others,
+                key=lambda each: each.task is not None and not each._is_answered,
+                default=by_age[-1],
+            )
+
         by_host = Counter(each._host for each in strangers)
         return max(strangers, key=lambda each: by_host[each._host])
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the request in progress, and break the reference cycles, so that the buffers are freed at once."""
+        """Cancel the request in progress, and break the reference cycles, so that the buffers are
+        freed at once.
+        """
         self._connections.discard(self)
         self._budget.withdraw(self._host, self._take_turn)
         self._deferred.clear()
@@ -218,11 +245,19 @@ class HttpConnection(asyncio.Protocol):
         try:
             self._parse(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            self.close(HttpResponse(b"The request is no valid HTTP/1.1, or its path or headers are too long.\n", 400))
+            self.close(
+                HttpResponse(
+                    b"The request is no valid HTTP/1.1, or its path or headers are too long.\n", 400
+                )
+            )
+
         if self._header_bytes > MAX_HEADER_BYTES:
-            self.close(HttpResponse(b"The headers have more than %d bytes.\n" % MAX_HEADER_BYTES, 400))
+            self.close(
+                HttpResponse(b"The headers have more than %d bytes.\n" % MAX_HEADER_BYTES, 400)
+            )
         if not self._requests or self._transport.is_closing():
             return
+
         self._unread_bytes += len(data)
         if self._unread_bytes > MAX_UNREAD_BYTES:
             self._transport.pause_reading()
@@ -232,22 +267,32 @@ class HttpConnection(asyncio.Protocol):
             self._progress.set()
 
     def _parse(self, data: bytes) -> None:
-        """The parser stops before the body of a request that offers HTTP/2, as Java's do. So it is parsed again without the offer."""
+        """The parser stops before the body of a request that offers HTTP/2, as Java's do.
+
+        So it is parsed again without the offer.
+        """
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
             request = self._requests.pop()
             if "upgrade" not in request.headers:  # CONNECT
                 raise
-            head = f"{request.method} {self._url.decode('latin-1')} HTTP/{self._parser.get_http_version()}\r\n"
-            head += "".join(f"{name}: {value}\r\n" for name, value in self._headers if name != "upgrade")
+            head = (
+                f"{request.method} {self._url.decode('latin-1')}"
+                f" HTTP/{self._parser.get_http_version()}\r\n"
+            )
+            head += "".join(
+                f"{name}: {value}\r\n" for name, value in self._headers if name != "upgrade"
+            )
             self._url.clear()
             self._headers = []
             self._start_parser()
             self._parse(f"{head}\r\n".encode("latin-1") + data[upgrade.args[0] :])
 
     def pause_writing(self) -> None:
-        """Keep unsent responses within MAX_UNSENT_BYTES, by ending the other connections that have the most."""
+        """Keep unsent responses within MAX_UNSENT_BYTES, by ending the other connections that have
+        the most.
+        """
         while sum(each._unsent_bytes for each in self._connections) > MAX_UNSENT_BYTES:
             max(self._connections, key=lambda each: each._unsent_bytes).abort()
         self._unsent_bytes = self._transport.get_write_buffer_size()
@@ -257,7 +302,7 @@ class HttpConnection(asyncio.Protocol):
         self._unsent_bytes = 0
         self._progress.set()
 
-    # ------------------------------------------------------------ called by the parser, which an exception stops
+    # ----------------------------------------------- called by the parser, which an exception stops
 
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a header."""
@@ -266,13 +311,21 @@ class HttpConnection(asyncio.Protocol):
         self._headers.append((name.lower().decode("latin-1"), value.rstrip().decode("latin-1")))
 
     def on_headers_complete(self) -> None:
-        """Queue the request. End the connection if requests pile up, or a response is still unsent."""
+        """Queue the request.
+
+        End the connection if requests pile up, or a response is still unsent.
+        """
         if len(self._requests) > MAX_PIPELINED or self._unsent_bytes:
             self.abort()
             raise ValueError("the client sends requests faster than it reads the responses")
+
         url = httptools.parse_url(bytes(self._url))
-        if len(url.path) > MAX_PATH_BYTES or sum(map(len, chain([self._url], *self._headers))) > MAX_HEADER_BYTES:
+        if (
+            len(url.path) > MAX_PATH_BYTES
+            or sum(map(len, chain([self._url], *self._headers))) > MAX_HEADER_BYTES
+        ):
             raise ValueError("the path or the headers are too long")
+
         headers = dict(reversed(self._headers))
         request = HttpRequest(
             connection=self,
@@ -280,7 +333,8 @@ class HttpConnection(asyncio.Protocol):
             path=unquote(url.path.decode("ascii")),
             query=(url.query or b"").decode("latin-1"),
             headers=headers,
-            keeps_alive=self._parser.should_keep_alive() and self._parser.get_http_version() == "1.1",
+            keeps_alive=self._parser.should_keep_alive()
+            and self._parser.get_http_version() == "1.1",
             expects_continue=headers.get("expect", "").lower() == "100-continue",
         )
         self._requests.append(request)
@@ -334,16 +388,20 @@ class HttpConnection(asyncio.Protocol):
         try:
             while self._requests and not self._transport.is_closing():
                 request = self._requests[0]
-                if self._unread_bytes > MAX_UNREAD_BYTES:  # only a connection that reads notices a disconnect
+                # Only a connection that reads notices a disconnect.
+                if self._unread_bytes > MAX_UNREAD_BYTES:
                     self._resume_reading()
                 response = self._app(request)
-                await self._respond(request, response if isinstance(response, HttpResponse) else await response)
+                await self._respond(
+                    request, response if isinstance(response, HttpResponse) else await response
+                )
                 self._requests.popleft()
                 self._is_answered = False
                 self._answered_at_s = time.perf_counter()
         except Exception:
             log.exception("an HTTP request caused an error")
             self.close(HttpResponse(b"Internal Server Error\n", 500))
+
         self.task = None
         if self._unread_bytes > MAX_UNREAD_BYTES:
             self._resume_reading()
@@ -366,7 +424,8 @@ class HttpConnection(asyncio.Protocol):
         del response
         while self._unsent_bytes:
             await self._wait()
-        # Discard the body of a refused request. Closing before its end would reset the connection, and the client would lose the response.
+        # Discard the body of a refused request. Closing before its end would reset the connection,
+        # and the client would lose the response.
         if drops_body:
             self._begin_lingering()
             return
@@ -403,7 +462,10 @@ class HttpConnection(asyncio.Protocol):
             self._transport.write(data if self._tls is None else self._tls.encrypt(data))
 
     def close(self, error: HttpResponse | None = None) -> None:
-        """Close the connection once all data are sent. The client gets `error`, unless another response has begun."""
+        """Close the connection once all data are sent.
+
+        The client gets `error`, unless another response has begun.
+        """
         if error is not None and not self._is_answered:
             self._write(_encode(error, keeps_alive=False, with_body=True))
         if self._tls is not None and self._linger is None and not self._transport.is_closing():
@@ -418,11 +480,18 @@ class HttpConnection(asyncio.Protocol):
 
 def _encode(response: HttpResponse, *, keeps_alive: bool, with_body: bool) -> bytes:
     """A response on the wire; only the headers of a streamed one."""
-    head = f"HTTP/1.1 {response.status} {responses[response.status]}\r\ncontent-type: {response.media_type}\r\n"
+    head = (
+        f"HTTP/1.1 {response.status} {responses[response.status]}\r\ncontent-type:"
+        f" {response.media_type}\r\n"
+    )
     for name, value in response.headers.items():
         head += f"{name.lower()}: {value}\r\n"
+
     if not keeps_alive:
         head += "connection: close\r\n"
     if not isinstance(response.body, bytes):
         return f"{head}\r\n".encode()
-    return f"{head}content-length: {len(response.body)}\r\n\r\n".encode() + (response.body if with_body else b"")
+
+    return f"{head}content-length: {len(response.body)}\r\n\r\n".encode() + (
+        response.body if with_body else b""
+    )

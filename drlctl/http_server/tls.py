@@ -1,4 +1,7 @@
-"""TLS for the HTTP server. The event loop's own TLS would let each stranger's connection fill half a megabyte of buffers."""
+"""TLS for the HTTP server.
+
+The event loop's own TLS would let each stranger's connection fill half a megabyte of buffers.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,14 @@ TLS_BUFFER_BYTES = 1 << 15
 RENEW_S = 30.0
 
 LoadCertificate = Callable[[ssl.SSLContext], None]
-"""Gives a server its present certificate.  Raises OSError and InvalidConfig."""
+"""Gives a server its present certificate. Raises OSError and InvalidConfig."""
 
 
 def make_tls_context(load_certificate: LoadCertificate) -> ssl.SSLContext:
-    """A context whose handshakes get a certificate that was loaded within RENEW_S.  Raises InvalidConfig."""
+    """A context whose handshakes get a certificate that was loaded within RENEW_S.
+
+    Raises InvalidConfig.
+    """
 
     # `_period` is only the key of the cache, so that the certificate is loaded once in each period.
     @lru_cache(maxsize=1)
@@ -30,7 +36,10 @@ def make_tls_context(load_certificate: LoadCertificate) -> ssl.SSLContext:
         try:
             load_certificate(tls)
         except OSError as exc:  # also of the ssl module
-            raise InvalidConfig(f"keys/http.pem must have a certificate and its private key in PEM format, or be deleted: {exc}") from exc
+            raise InvalidConfig(
+                "keys/http.pem must have a certificate and its private key in PEM format, or be"
+                f" deleted: {exc}"
+            ) from exc
         return tls
 
     def renew(connection: ssl.SSLObject | ssl.SSLSocket, *_: object) -> None:
@@ -51,7 +60,10 @@ class TlsSession:
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
 
     def receive(self, data: bytes, transport: asyncio.Transport) -> bytes:
-        """Decrypt received bytes, and answer those of the handshake. Closes the transport after an error or the client's close_notify."""
+        """Decrypt received bytes, and answer those of the handshake.
+
+        Closes the transport after an error or the client's close_notify.
+        """
         parts = []
         for start in range(0, len(data), TLS_BUFFER_BYTES):
             self._incoming.write(data[start : start + TLS_BUFFER_BYTES])
@@ -66,6 +78,7 @@ class TlsSession:
             transport.write(farewell)
             transport.close()
             return b""
+
         transport.write(self._outgoing.read())
         return b"".join(parts)
 

@@ -35,7 +35,7 @@ METRICS = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
 """Paths that need no token."""
 CONTROLS = "/controls"
-"""The only page that changes anything.  It exists only under `drlctl up`."""
+"""The only page that changes anything. It exists only under `drlctl up`."""
 MAX_ERROR_CHARS = 1000
 
 PAGE_HEADERS = {
@@ -43,14 +43,17 @@ PAGE_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
-"""Headers of the responses that a browser loads.  They forbid content of other origins, frames around the page, and caching."""
+"""Headers of the responses that a browser loads.
+
+They forbid content of other origins, frames around the page, and caching.
+"""
 
 Routes = Mapping[str, Handler]
 """Path -> the function that makes its page."""
 
 
 class Health(Protocol):
-    """The interface to a node or the controller.  Each method must be quick and thread-safe."""
+    """The interface to a node or the controller. Each method must be quick and thread-safe."""
 
     def live(self) -> bool:
         """Whether the main loop runs, or the process still starts."""
@@ -66,12 +69,15 @@ class Health(Protocol):
 
 
 class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Address and protection of status pages.  Raises InvalidConfig if other hosts could read them without HTTPS and a token."""
+    """Address and protection of status pages.
+
+    Raises InvalidConfig if other hosts could read them without HTTPS and a token.
+    """
 
     address: str
     """HOST:PORT; port 0 is a free one."""
     keys: Path | None = None
-    """Folder of a keyring.  The pages then have HTTPS, and need its token."""
+    """Folder of a keyring. The pages then have HTTPS, and need its token."""
     hosts: tuple[str, ...] = ()
     """Names for the certificate, beside the name and the addresses of this host."""
 
@@ -79,15 +85,23 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
         host, port = parse_host_port(self.address)
         address = f"http://{host}:{port}"
         if not is_local(address) and not self.keys:
-            raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
+            raise InvalidConfig(
+                f"other hosts can reach {address}, so it needs a token and a certificate; listen on"
+                " 127.0.0.1"
+            )
 
-    def serve(self, health: Health, more: Routes | None = None, api: Handler | None = None) -> HttpStatus:
+    def serve(
+        self, health: Health, more: Routes | None = None, api: Handler | None = None
+    ) -> HttpStatus:
         """Serve the status pages of `health`, the further pages in `more`, and `api` below /v2."""
         if self.keys is None:
             return HttpStatus(self.address, health, more=more, api=api)
-        from drlctl.http_server.certificate import load_certificate  # so that a device with open pages starts sooner
+        # So that a device with open pages starts sooner.
+        from drlctl.http_server.certificate import load_certificate
 
-        certificate = partial(load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]])
+        certificate = partial(
+            load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]]
+        )
         return HttpStatus(self.address, health, read_token(self.keys), certificate, more, api)
 
 
@@ -103,19 +117,26 @@ class HttpStatus:
         more: Routes | None = None,
         api: Handler | None = None,
     ) -> None:
-        """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
+        """`address` is HOST:PORT, port 0 for a free one.
 
-        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those about health; empty for none.
-        Without a token, these pages answer only requests that name this host.
+        Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
+
+        `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those
+        about health; empty for none. Without a token, these pages answer only requests that name
+        this host.
         `certificate`: for HTTPS.
         """
         host, _ = parse_host_port(address)
         self._node: NodeLoop | None = None
         pages: Routes = {
             "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
-            "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping, hanging or unable to compute"),
+            "/readyz": lambda _: _answer_probe(
+                health.ready(), "starting, stopping, hanging or unable to compute"
+            ),
             "/metrics": lambda _: self._render(health.exposition, METRICS),
-            "/status": lambda _: self._render(lambda: msgspec.json.encode(health.status()), "application/json"),
+            "/status": lambda _: self._render(
+                lambda: msgspec.json.encode(health.status()), "application/json"
+            ),
             **(more or {}),
         }
         self._server = HttpServer(address, _build_app(pages, token, host, api), certificate)
@@ -129,7 +150,10 @@ class HttpStatus:
 
     @contextmanager
     def attach(self, node: NodeLoop) -> Iterator[asyncio.AbstractEventLoop]:
-        """Lend the server's event loop to the node whose status it serves. If the node then hangs, probes get no response."""
+        """Lend the server's event loop to the node whose status it serves.
+
+        If the node then hangs, probes get no response.
+        """
         with self._server.lend_loop() as loop:
             self._node = node
             try:
@@ -143,10 +167,19 @@ class HttpStatus:
 
 
 def make_file_route(package: str, name: str, head: str = "") -> Handler:
-    """A route that serves an HTML, CSS or JavaScript file of a package.  `head` is added to the head of a page."""
-    content = (resources.files(package) / name).read_bytes().replace(b"</head>", f"{head}</head>".encode())
+    """A route that serves an HTML, CSS or JavaScript file of a package.
+
+    `head` is added to the head of a page.
+    """
+    content = (
+        (resources.files(package) / name)
+        .read_bytes()
+        .replace(b"</head>", f"{head}</head>".encode())
+    )
     kind = name.partition(".")[2].replace("js", "javascript")
-    return lambda _: HttpResponse(content, headers=PAGE_HEADERS, media_type=f"text/{kind}; charset=utf-8")
+    return lambda _: HttpResponse(
+        content, headers=PAGE_HEADERS, media_type=f"text/{kind}; charset=utf-8"
+    )
 
 
 def make_asset_routes(package: str, *names: str) -> Routes:
@@ -154,13 +187,22 @@ def make_asset_routes(package: str, *names: str) -> Routes:
     return {"/" + name: make_file_route(package, name) for name in names}
 
 
-def make_api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
+def make_api_error(
+    status: int, text: str, headers: Mapping[str, str] | None = None
+) -> HttpResponse:
     """An error response in the format of the Open Inference Protocol."""
     headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
-    return HttpResponse(json.dumps({"error": text[:MAX_ERROR_CHARS]}).encode() + b"\n", status, "application/json", headers)
+    return HttpResponse(
+        json.dumps({"error": text[:MAX_ERROR_CHARS]}).encode() + b"\n",
+        status,
+        "application/json",
+        headers,
+    )
 
 
-def _make_text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
+def _make_text_error(
+    status: int, text: str, headers: Mapping[str, str] | None = None
+) -> HttpResponse:
     return HttpResponse(f"{text}\n".encode(), status, headers=headers or {})
 
 
@@ -173,18 +215,30 @@ def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Han
         route, error = (api, make_api_error) if is_api else (pages.get(path), _make_text_error)
         if route is None:
             return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
+
         methods = ("POST",) if path == CONTROLS else ("GET", "HEAD")
         if not is_api and request.method not in methods:
-            return error(405, f"expected {methods[0]}, got {request.method}", {"Allow": ", ".join(methods)})
+            return error(
+                405, f"expected {methods[0]}, got {request.method}", {"Allow": ", ".join(methods)}
+            )
         if path in PUBLIC:
             return route(request)
         if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
-            # For "Basic", a browser asks its user for a password.  Programs read /metrics and /status.
+            # For "Basic", a browser asks its user for a password. Programs read /metrics and
+            # /status.
             asks_browser = not is_api and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
-            return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
+            return error(
+                401,
+                "this page needs the token in keys/http.token in the folder of the site or machine",
+                headers,
+            )
         if not token and not _names_this_host(request.headers.get("host", ""), own_names):
-            return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
+            return error(
+                421,
+                "without keys, use an IP address, localhost, this host's name or the name in"
+                " --http",
+            )
         if (is_api or path == CONTROLS) and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
         if not request.connection.is_trusted:
@@ -195,9 +249,12 @@ def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Han
 
 
 def _is_from_another_site(request: HttpRequest) -> bool:
-    """Whether a browser has sent the request for a page of another origin.  It would add a password that it remembers.
+    """Whether a browser has sent the request for a page of another origin.
 
-    Source: the Fetch standard's headers Sec-Fetch-Site and Origin, as CrossOriginProtection of Go's net/http reads them.
+    It would add a password that it remembers.
+
+    Source: the Fetch standard's headers Sec-Fetch-Site and Origin, as CrossOriginProtection of Go's
+    net/http reads them.
     """
     if (site := request.headers.get("sec-fetch-site")) is not None:
         return site not in ("same-origin", "none")
@@ -209,7 +266,8 @@ def _is_from_another_site(request: HttpRequest) -> bool:
 def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
     """Whether the header Host has an IP address or one of the names.
 
-    Any other name may belong to a stranger, who can make it resolve to this host so that a web page reads the response (DNS rebinding).
+    Any other name may belong to a stranger, who can make it resolve to this host so that a web page
+    reads the response (DNS rebinding).
     """
     try:
         name = urlsplit(f"//{header}").hostname or ""
@@ -221,7 +279,10 @@ def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
 
 
 def _read_given_token(request: HttpRequest) -> bytes:
-    """The bearer token, or the password for which a browser has asked its user; empty without one."""
+    """The bearer token, or the password for which a browser has asked its user.
+
+    The result is empty without one.
+    """
     scheme, _, value = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
         return value.encode()

@@ -1,4 +1,7 @@
-"""Health and Prometheus metrics of a node, read from its latest status.  Metrics are in base units, and no label has unbounded values."""
+"""Health and Prometheus metrics of a node, read from its latest status.
+
+Metrics are in base units, and no label has unbounded values.
+"""
 
 from __future__ import annotations
 
@@ -17,24 +20,46 @@ from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES
 from drlctl.runtime.messages.health import PROBLEM_KINDS
 
 LIVE_S = 5.0
-"""Time without a heartbeat after which the node counts as hung.  One is due every second or two."""
+"""Time without a heartbeat after which the node counts as hung. One is due every second or two."""
 EVENTS: dict[str, str] = {
-    "drift": "The queue price decided instead of the device's policy, because machines or links differ from those of its training.",
-    "no_decision": "The same, because the policy raised an error, or its network gave a value that is not finite.",
-    "decision_timeouts": "A custom policy or an episode's agent timed out, and the fallback decided.",
+    "drift": (
+        "The queue price decided instead of the device's policy, because machines or links differ"
+        " from those of its training."
+    ),
+    "no_decision": (
+        "The same, because the policy raised an error, or its network gave a value that is not"
+        " finite."
+    ),
+    "decision_timeouts": (
+        "A custom policy or an episode's agent timed out, and the fallback decided."
+    ),
     "bad_decisions": "A decision was infeasible, and was replaced.",
-    "over_max_similarity": "A decision exceeded the privacy limit.  A client's own was rejected, and a policy's was replaced.",
-    "loss_not_allowed": "A decision used a lossy optimisation that the site does not allow, and was replaced.",
+    "over_max_similarity": (
+        "A decision exceeded the privacy limit.  A client's own was rejected, and a policy's was"
+        " replaced."
+    ),
+    "loss_not_allowed": (
+        "A decision used a lossy optimisation that the site does not allow, and was replaced."
+    ),
     "decided_again": "An upstream node lost, rejected or failed a request, which was then retried.",
     "overdue": "The upstream response was overdue, so the device hedged the request locally.",
     "audits": "The device audited a degraded response against the full model.",
-    "edge_changes": "The device switched to another edge, because its edge was lost, stopped or moved.",
-    "waited_for_cpu": "An HTTP request waited for the device's event loop for over 10 ms, and over a tenth of its deadline.",
+    "edge_changes": (
+        "The device switched to another edge, because its edge was lost, stopped or moved."
+    ),
+    "waited_for_cpu": (
+        "An HTTP request waited for the device's event loop for over 10 ms, and over a tenth of"
+        " its deadline."
+    ),
     "refused_wait": "A request was shed, because queueing would have made it late.",
-    "refused_deadline": "A request was rejected, because its deadline was too short even without waiting.",
+    "refused_deadline": (
+        "A request was rejected, because its deadline was too short even without waiting."
+    ),
     "refused_queue_full": "A request was rejected, because the queue was full.",
     "refused_rate": "A request was rejected, because its tenant exceeded its rate limit.",
-    "overruns": "An emulated computation took longer on this host than on the tier that it emulates.",
+    "overruns": (
+        "An emulated computation took longer on this host than on the tier that it emulates."
+    ),
     "cache_hits_exact": "Cache hit for an identical input.",
     "cache_hits_similar": "Cache hit for a similar input.",
     "cache_misses": "Cache miss.",
@@ -74,7 +99,9 @@ class NodeMetric(msgspec.Struct, frozen=True):
 
 def _add_histogram(family: Metric, latencies: LatencyCounts) -> None:
     """Add the samples of a histogram without labels."""
-    for bound, number in zip((*map(str, LATENCY_BOUNDS_S), "+Inf"), itertools.accumulate(latencies.numbers), strict=True):
+    for bound, number in zip(
+        (*map(str, LATENCY_BOUNDS_S), "+Inf"), itertools.accumulate(latencies.numbers), strict=True
+    ):
         family.add_sample(f"{family.name}_bucket", {"le": bound}, number)
     family.add_sample(f"{family.name}_count", {}, sum(latencies.numbers))
     family.add_sample(f"{family.name}_sum", {}, latencies.total_s)
@@ -84,7 +111,8 @@ def _count_results(report: StatusReport) -> Samples:
     counters = report.counters
     for result in RESULTS:
         number = counters.get("results" if result == "ok" else f"failed_{result}", 0)
-        # A node counts some bad inputs as "bad_input", without the prefix: those that it refuses on arrival.
+        # A node counts some bad inputs as "bad_input", without the prefix: those that it refuses on
+        # arrival.
         yield (result,), number + (counters.get("bad_input", 0) if result == "bad_input" else 0)
 
 
@@ -110,7 +138,8 @@ def _wrap_value(value: float) -> Samples:
     return (((), value),)
 
 
-# `report.telemetry` has the node itself, and then the upstream nodes that it reaches.  `report.links[0]` is its own link upwards.
+# `report.telemetry` has the node itself, and then the upstream nodes that it reaches.
+# `report.links[0]` is its own link upwards.
 NODE_METRICS = (
     NodeMetric(
         "drlctl_node_info",
@@ -136,7 +165,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_node_waiting_requests",
         "gauge",
-        "Requests that wait for a worker.  On a device, also those that wait for a decision or a server",
+        "Requests that wait for a worker.  On a device, also those that wait for a decision or a"
+        " server",
         {},
         lambda report: _wrap_value(report.telemetry[0].num_waiting),
     ),
@@ -150,9 +180,12 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_node_slowdown_ratio",
         "gauge",
-        "Recent computing time over the time that the model's manifest predicts; missing while the node is idle",
+        "Recent computing time over the time that the model's manifest predicts; missing while"
+        " the node is idle",
         {},
-        lambda report: _wrap_value(report.telemetry[0].slowdown) if report.telemetry[0].slowdown else (),
+        lambda report: (
+            _wrap_value(report.telemetry[0].slowdown) if report.telemetry[0].slowdown else ()
+        ),
     ),
     NodeMetric(
         "drlctl_node_model_loaded",
@@ -166,7 +199,10 @@ NODE_METRICS = (
         "gauge",
         "The problems of this node that `drlctl status` names",
         {"kind": PROBLEM_KINDS},
-        lambda report: [((kind,), len(group)) for kind, group in group_problems(judge_node(report.name, report)).items()],
+        lambda report: [
+            ((kind,), len(group))
+            for kind, group in group_problems(judge_node(report.name, report)).items()
+        ],
     ),
     NodeMetric(
         "drlctl_node_upstream_up",
@@ -206,7 +242,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_decisions_total",
         "counter",
-        "Device only: finished requests by decision.  `place`: the tiers that compute.  `exit`: the last one that may be used",
+        "Device only: finished requests by decision.  `place`: the tiers that compute.  `exit`:"
+        " the last one that may be used",
         {
             "model": (),
             "variant": (),
@@ -216,7 +253,11 @@ NODE_METRICS = (
             "result": RESULTS,
         },
         lambda report: [
-            ((one.model, one.variant, str(one.exit), one.place, one.decided_by, one.status), one.num_requests) for one in report.decisions
+            (
+                (one.model, one.variant, str(one.exit), one.place, one.decided_by, one.status),
+                one.num_requests,
+            )
+            for one in report.decisions
         ],
     ),
     NodeMetric(
@@ -236,7 +277,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_goal_price",
         "gauge",
-        "Device only: what a goal adds to the cost of a miss, a byte or a joule, in multiples of the cost of a miss",
+        "Device only: what a goal adds to the cost of a miss, a byte or a joule, in multiples of"
+        " the cost of a miss",
         {"goal": GOAL_NAMES},
         lambda report: [((goal.name,), goal.price) for goal in report.goals],
     ),
@@ -245,7 +287,11 @@ NODE_METRICS = (
         "gauge",
         "Device only: always 1; the labels are a model and the digest of its policy",
         {"model": (), "digest": ()},
-        lambda report: [(labels, 1) for labels in report.policy.digests.items()] if report.policy is not None else (),
+        lambda report: (
+            [(labels, 1) for labels in report.policy.digests.items()]
+            if report.policy is not None
+            else ()
+        ),
     ),
     NodeMetric(
         "drlctl_device_drift_ratio",
@@ -257,7 +303,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_latency_seconds",
         "histogram",
-        "Device only: latency from a request's intended arrival to its response.  Failed requests do not count",
+        "Device only: latency from a request's intended arrival to its response.  Failed requests"
+        " do not count",
         {},
         lambda report: [((), report.latencies)] if report.latencies is not None else (),
     ),
@@ -265,7 +312,10 @@ NODE_METRICS = (
 
 
 class NodeHealth:
-    """The content of a node's status pages.  The node sets its status, and other threads read the latest one."""
+    """The content of a node's status pages.
+
+    The node sets its status, and other threads read the latest one.
+    """
 
     def __init__(self) -> None:
         self._latest: StatusReport | None = None

@@ -1,4 +1,7 @@
-"""Notifications for systemd: the process is ready, still works, or stops.  The protocol is that of sd_notify(3)."""
+"""Notifications for systemd: the process is ready, still works, or stops.
+
+The protocol is that of sd_notify(3).
+"""
 
 from __future__ import annotations
 
@@ -28,13 +31,19 @@ def is_supervised() -> bool:
 
 
 def counts_as_started() -> bool:
-    """Whether systemd has heard that this process is ready.  If the process ends before, `systemctl start` fails."""
+    """Whether systemd has heard that this process is ready.
+
+    If the process ends before, `systemctl start` fails.
+    """
     return _STARTED.is_set()
 
 
 @contextlib.contextmanager
 def notify_systemd(health: Health) -> Iterator[None]:
-    """Tell systemd when the process is ready, and reset its watchdog while the main loop runs.  Does nothing without systemd."""
+    """Tell systemd when the process is ready, and reset its watchdog while the main loop runs.
+
+    Does nothing without systemd.
+    """
     if not is_supervised():
         yield
         return
@@ -68,13 +77,20 @@ def _read_watchdog_period_s() -> float | None:
     """Time between two resets of the watchdog; None if this process has none."""
     timeout_us = os.environ.get("WATCHDOG_USEC", "")
     pid = str(os.getpid())
-    if not timeout_us.isdecimal() or not int(timeout_us) or os.environ.get("WATCHDOG_PID", pid) != pid:
+    if (
+        not timeout_us.isdecimal()
+        or not int(timeout_us)
+        or os.environ.get("WATCHDOG_PID", pid) != pid
+    ):
         return None
     return min(LONGEST_PERIOD_S, int(timeout_us) / 1e6 / 2)
 
 
 class _Notifier:
-    """A socket to systemd.  It stays open, so that a process that has run out of files can still use it."""
+    """A socket to systemd.
+
+    It stays open, so that a process that has run out of files can still use it.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = "\0" + address[1:] if address.startswith("@") else address
@@ -82,7 +98,10 @@ class _Notifier:
         self._works = True
 
     def send(self, state: str) -> bool:
-        """Send without waiting, and tell whether that worked.  Only the first of several failures in a row is logged."""
+        """Send without waiting, and tell whether that worked.
+
+        Only the first of several failures in a row is logged.
+        """
         try:
             self._socket.sendto(state.encode(), socket.MSG_DONTWAIT, self._address)
         except OSError as exc:

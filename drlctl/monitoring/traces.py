@@ -1,7 +1,10 @@
-"""OpenTelemetry traces of a device's requests, with spans for device, edge and cloud.  Needs the extra `otel`.
+"""OpenTelemetry traces of a device's requests, with spans for device, edge and cloud.
 
-An outcome has the durations on all tiers, so the device makes the whole trace after it has answered, in a thread of its own.
-Durations are measured.  Start times are not: steps follow each other without gaps, and each direction of a link gets half of its time.
+Needs the extra `otel`.
+
+An outcome has the durations on all tiers, so the device makes the whole trace after it has
+answered, in a thread of its own. Durations are measured. Start times are not: steps follow each
+other without gaps, and each direction of a link gets half of its time.
 """
 
 from __future__ import annotations
@@ -30,9 +33,15 @@ PERIOD_S = 1.0
 MAX_WAITING = 20_000
 """Most outcomes of one period from which traces are chosen."""
 EXPORT_TIMEOUT_S = 2.0
-"""Longest wait for the receiver.  It is short, because a node that stops waits for its last export."""
+"""Longest wait for the receiver.
+
+It is short, because a node that stops waits for its last export.
+"""
 LOG_PERIOD_S = 60.0
-"""Least time between two lines of the exporter in the log.  It complains each second while the receiver is down."""
+"""Least time between two lines of the exporter in the log.
+
+It complains each second while the receiver is down.
+"""
 LINKS = ("uplink", "wan")
 
 
@@ -54,7 +63,10 @@ class SentOutcome(NamedTuple):
 
 
 def build_spans(times: Breakdown, index: int = 0) -> SpanTree:
-    """The span of a request on the tier with this index.  It contains those of the upstream tiers.  Steps that took no time are left out."""
+    """The span of a request on the tier with this index.
+
+    It contains those of the upstream tiers. Steps that took no time are left out.
+    """
     tier = TIERS[index]
     on_device = tier == "device"
     durations_s = {
@@ -71,26 +83,37 @@ def build_spans(times: Breakdown, index: int = 0) -> SpanTree:
     if index < len(LINKS):
         upstream = build_spans(times, index + 1)
         waited_s = max(0.0, times.transfer_s[index]) + upstream.duration_s
-        parts.append(SpanTree(LINKS[index], tier, waited_s, SpanKind.CLIENT, (upstream,) if upstream.parts else ()))
+        parts.append(
+            SpanTree(
+                LINKS[index], tier, waited_s, SpanKind.CLIENT, (upstream,) if upstream.parts else ()
+            )
+        )
     if on_device:
         parts.append(SpanTree("postprocess", tier, times.postprocess_s))
+
     taken = tuple(part for part in parts if part.duration_s > 0)
     return SpanTree(tier, tier, sum(part.duration_s for part in taken), SpanKind.SERVER, taken)
 
 
 def select_worst(ended: Iterable[SentOutcome], number: int) -> list[SentOutcome]:
     """At most `number` requests: failed ones first, then the slowest."""
-    return heapq.nlargest(number, ended, key=lambda one: (one.outcome.status != "ok", one.outcome.latency_s))
+    return heapq.nlargest(
+        number, ended, key=lambda one: (one.outcome.status != "ok", one.outcome.latency_s)
+    )
 
 
 def resolve_endpoint(url: str) -> str:
-    """The URL with the standard path for traces, if it has no path.  Raises InvalidConfig."""
-    expected = f"site.traces_url must be the URL of a receiver of OTLP over HTTP, like http://127.0.0.1:4318, got {url!r}"
+    """The URL with the standard path for traces, if it has no path. Raises InvalidConfig."""
+    expected = (
+        "site.traces_url must be the URL of a receiver of OTLP over HTTP, like"
+        f" http://127.0.0.1:4318, got {url!r}"
+    )
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
     except ValueError as exc:
         raise InvalidConfig(expected) from exc
+
     if not is_valid:
         raise InvalidConfig(expected)
     if parts.path.strip("/"):
@@ -99,10 +122,10 @@ def resolve_endpoint(url: str) -> str:
 
 
 class Traces:
-    """Sends traces until it is closed.  If the receiver is slow or down, traces are dropped."""
+    """Sends traces until it is closed. If the receiver is slow or down, traces are dropped."""
 
     def __init__(self, url: str, device: str, max_per_s: int) -> None:
-        """`device`: the name of the node.  Raises InvalidConfig for an invalid URL."""
+        """`device`: the name of the node. Raises InvalidConfig for an invalid URL."""
         self._device = device
         self._max_per_s = max_per_s
         self._log_at_s = 0.0
@@ -116,7 +139,7 @@ class Traces:
         self._thread.start()
 
     def add(self, outcome: Outcome) -> None:
-        """Queue the outcome of a request that has just ended.  Never waits."""
+        """Queue the outcome of a request that has just ended. Never waits."""
         self._waiting.append(SentOutcome(outcome, time.time_ns()))
 
     def close(self) -> None:
@@ -133,7 +156,9 @@ class Traces:
         return True
 
     def _make_tracer(self, tier: Tier) -> Tracer:
-        provider = TracerProvider(resource=Resource.create({"service.name": f"drlctl-{tier}"}), shutdown_on_exit=False)
+        provider = TracerProvider(
+            resource=Resource.create({"service.name": f"drlctl-{tier}"}), shutdown_on_exit=False
+        )
         provider.add_span_processor(self._processor)
         return provider.get_tracer("drlctl", version("drlctl"))
 
@@ -141,18 +166,26 @@ class Traces:
         is_last = False
         while not is_last:
             is_last = self._closed.wait(PERIOD_S)
-            for outcome, at_ns in select_worst([self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s):
+            for outcome, at_ns in select_worst(
+                [self._waiting.popleft() for _ in range(len(self._waiting))], self._max_per_s
+            ):
                 root = build_spans(outcome.breakdown)
-                if root.duration_s * 1e9 < at_ns:  # clients and upstream nodes can claim any duration, but no span starts before 1970
+                # Clients and upstream nodes can claim any duration, but no span starts before 1970.
+                if root.duration_s * 1e9 < at_ns:
                     self._record(root, at_ns - _count_ns(root), Context(), outcome)
 
-    def _record(self, step: SpanTree, start_ns: int, parent: Context, outcome: Outcome | None = None) -> None:
-        """Record a span, with its parts in the middle of it.  `outcome`: only for the root."""
-        span = self._tracers[step.tier].start_span(step.name, parent, step.kind, start_time=start_ns)
+    def _record(
+        self, step: SpanTree, start_ns: int, parent: Context, outcome: Outcome | None = None
+    ) -> None:
+        """Record a span, with its parts in the middle of it. `outcome`: only for the root."""
+        span = self._tracers[step.tier].start_span(
+            step.name, parent, step.kind, start_time=start_ns
+        )
         if outcome is not None:
             span.set_attributes({"drlctl.device": self._device, **_make_attributes(outcome)})
             if outcome.status not in ANSWERED:
                 span.set_status(StatusCode.ERROR, outcome.message)
+
         at_ns = start_ns + (_count_ns(step) - sum(map(_count_ns, step.parts))) // 2
         for part in step.parts:
             self._record(part, at_ns, set_span_in_context(span))
@@ -165,7 +198,7 @@ def _count_ns(step: SpanTree) -> int:
 
 
 def _make_attributes(outcome: Outcome) -> dict[str, str | float]:
-    """The span attributes of a request.  They include neither its input nor its response."""
+    """The span attributes of a request. They include neither its input nor its response."""
     decision = outcome.decision
     values: dict[str, str | float | None] = {
         "request_id": outcome.request_id,

@@ -1,8 +1,9 @@
 """Setting up the first machine of a site: its folder, its node and its tokens.
 
-`drlctl init` calls `read_change` and `plan_release` to check its arguments, and `prepare_site` to make the folder and the keys.
-It then publishes the planned release, adds its own node with `prepare_node`, and gets tokens for other machines from `issue_token`.
-`drlctl serve` runs only a controller, and calls `prepare_controller`.
+`drlctl init` calls `read_change` and `plan_release` to check its arguments, and `prepare_site` to
+make the folder and the keys. It then publishes the planned release, adds its own node with
+`prepare_node`, and gets tokens for other machines from `issue_token`. `drlctl serve` runs only a
+controller, and calls `prepare_controller`.
 """
 
 from __future__ import annotations
@@ -28,10 +29,32 @@ from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.storage.files import write_json
-from drlctl.runtime.transport.sockets import check_listen, format_tcp_address, from_this_host, is_wildcard, parse_host, parse_port
+from drlctl.runtime.transport.sockets import (
+    check_listen,
+    format_tcp_address,
+    from_this_host,
+    is_wildcard,
+    parse_host,
+    parse_port,
+)
 from drlctl.site.folder import NODE_NAME, is_served
-from drlctl.site.machine import Machine, NodeOptions, check_host, ensure_own_key, make_wildcard_address, read_machine, save_machine
-from drlctl.site.members import MEMBERS_NAME, Invitation, Members, edit_members, has_members, read_members
+from drlctl.site.machine import (
+    Machine,
+    NodeOptions,
+    check_host,
+    ensure_own_key,
+    make_wildcard_address,
+    read_machine,
+    save_machine,
+)
+from drlctl.site.members import (
+    MEMBERS_NAME,
+    Invitation,
+    Members,
+    edit_members,
+    has_members,
+    read_members,
+)
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import (
     LABORATORY_KEYS,
@@ -59,24 +82,38 @@ class Change(NamedTuple):
 
 
 def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
-    """Split the arguments into a scenario and models.  An ambiguous name means the model.  Raises InvalidConfig and NotAllowed."""
+    """Split the arguments into a scenario and models.
+
+    An ambiguous name means the model. Raises InvalidConfig and NotAllowed.
+    """
     for name in arguments:
         models = [other for other in arguments if other != name]
         if name.endswith(".toml"):
             scenario = load_scenario(name)
             check_no_files("", format_site_config(scenario))
-            return Change(models, scenario, [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings])
+            return Change(
+                models,
+                scenario,
+                [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings],
+            )
         if name in list_shipped_scenarios() and (scenario := load_scenario(name)).model != name:
             return Change(models, scenario, list(settings))
     return Change(list(arguments), None, list(settings))
 
 
 def plan_release(
-    folder: Path, change: Change, bundle: Path | None, progress: Progress, tell: Callable[[str], None]
+    folder: Path,
+    change: Change,
+    bundle: Path | None,
+    progress: Progress,
+    tell: Callable[[str], None],
 ) -> Callable[[], object] | None:
-    """Check what `init` was given before it writes anything.  Returns the call that publishes it; None if nothing changes.
+    """Check what `init` was given before it writes anything.
 
-    A scenario never replaces the configuration of a site that exists, because a container repeats its first command at each start.
+    Returns the call that publishes it; None if nothing changes.
+
+    A scenario never replaces the configuration of a site that exists, because a container repeats
+    its first command at each start.
     Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
     """
     before = read_site_config(folder)
@@ -84,112 +121,192 @@ def plan_release(
         released = parse_site_config(before).models
         if bundle is not None or not set(released) >= set(change.models):
             raise InvalidInput(
-                f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes its models and its policy"
+                f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes"
+                " its models and its policy"
             )
         if change.models:
-            tell("the site exists, and keeps its versions of the models; `drlctl release MODEL` rolls out a new one")
+            tell(
+                "the site exists, and keeps its versions of the models; `drlctl release MODEL`"
+                " rolls out a new one"
+            )
         if change.scenario is not None:
             given = name_models(change_site_config("", change.scenario, change.settings), released)
             if differing := list_values(given).items() - list_values(before).items():
                 raise InvalidInput(
-                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its configuration"
+                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl"
+                    " release SCENARIO` changes its configuration"
                 )
         elif list_changes(before, change_site_config(before, None, change.settings)):
             return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
         return None
-    if keys := select_keys(list_values(change_site_config("", change.scenario, change.settings)), LABORATORY_KEYS):
-        tell(f"a site has its real requests, machines and data, so only experiments with its configuration read {', '.join(keys)}")
+    if keys := select_keys(
+        list_values(change_site_config("", change.scenario, change.settings)), LABORATORY_KEYS
+    ):
+        tell(
+            "a site has its real requests, machines and data, so only experiments with its"
+            f" configuration read {', '.join(keys)}"
+        )
+
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
-    models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
+    models = (
+        change.models
+        or (change.scenario and change.scenario.models)
+        or [policy.cost_model.model for policy in policies]
+    )
     if not models:
-        raise InvalidInput("a new site needs a model: give an ONNX file, hf://OWNER/NAME, or one of `drlctl models list`")
+        raise InvalidInput(
+            "a new site needs a model: give an ONNX file, hf://OWNER/NAME, or one of `drlctl"
+            " models list`"
+        )
+
     model_dirs = [ensure_trained_model(name, progress) for name in models]
-    return partial(publish, folder, model_dirs, policies, site_config=change.scenario, settings=change.settings, tell=tell)
+    return partial(
+        publish,
+        folder,
+        model_dirs,
+        policies,
+        site_config=change.scenario,
+        settings=change.settings,
+        tell=tell,
+    )
 
 
 def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence[str] = ()) -> None:
-    """Make a site's folder, or update an existing one.  Non-empty arguments set the fields of Members.  Raises InvalidConfig."""
+    """Make a site's folder, or update an existing one.
+
+    Non-empty arguments set the fields of Members. Raises InvalidConfig.
+    """
     if listen and not parse_port(listen):
-        raise InvalidConfig(f"machines must find the controller again, so --listen needs a fixed port; got {listen}")
+        raise InvalidConfig(
+            f"machines must find the controller again, so --listen needs a fixed port; got {listen}"
+        )
+
     check_listen(listen, keys=str(folder))
     for host in hosts:
         check_host(host)
+
     if http:
         parse_host_port(http)
     if not has_key(folder / "keys"):
         if has_members(folder):
-            raise InvalidConfig(f"{folder} has lost the controller's key, keys/own.key: restore it from a backup")
+            raise InvalidConfig(
+                f"{folder} has lost the controller's key, keys/own.key: restore it from a backup"
+            )
         make_keys(folder / "keys")
     if not has_members(folder):
         if ReleaseFolder(folder).state().view.num_nodes:
             raise InvalidConfig(f"{folder} has lost {MEMBERS_NAME}: restore it from a backup")
         write_json(
             folder / MEMBERS_NAME,
-            Members(listen=make_wildcard_address(CONTROLLER_PORT), http=make_wildcard_address(PAGE_PORT).removeprefix("tcp://")),
+            Members(
+                listen=make_wildcard_address(CONTROLLER_PORT),
+                http=make_wildcard_address(PAGE_PORT).removeprefix("tcp://"),
+            ),
         )
+
     with edit_members(folder) as members:
         members.listen = listen or members.listen
         members.http = http or members.http
         members.hosts = tuple(hosts) or members.hosts
 
 
-def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str, hosts: Sequence[str]) -> None:
-    """Do `prepare_site`, and release the bundle unless the site has it.  Raises like `publish`, and InvalidConfig if the site runs."""
+def prepare_controller(
+    folder: Path, bundle: Path | None, listen: str, http: str, hosts: Sequence[str]
+) -> None:
+    """Do `prepare_site`, and release the bundle unless the site has it.
+
+    Raises like `publish`, and InvalidConfig if the site runs.
+    """
     if is_served(folder):
-        raise InvalidConfig(f"another controller serves {folder}; `drlctl release --bundle` changes its policy")
+        raise InvalidConfig(
+            f"another controller serves {folder}; `drlctl release --bundle` changes its policy"
+        )
     if bundle is None or _is_released_and_outdated(folder, bundle):
         read_members(folder)  # raises if there is no site, because a new one needs a bundle
         prepare_site(folder, listen, http, hosts)
         return
+
     policy = ModelPolicy(load_bundle(bundle))
     model = policy.cost_model.model
     releases = ReleaseFolder(folder)
-    number = releases.coming()[0] or releases.find_present()  # the release on its way, else the one in use; 0 for none
+
+    # The release on its way, else the one in use; 0 for none.
+    number = releases.coming()[0] or releases.find_present()
     released = releases.read(number).release.policies if number else {}
     model_dirs = []
     if model not in released:
         with ProgressLine() as progress:
             model_dirs.append(ensure_trained_model(model, progress))
+
     prepare_site(folder, listen, http, hosts)
     if model_dirs or released[model].digest != policy.digest:
         release, _ = publish(folder, model_dirs, [policy], "direct", tell=note)
-        note(f"release {release.number}: {release.label}", "`drlctl token new TIER` prints the line with which a machine joins")
+        note(
+            f"release {release.number}: {release.label}",
+            "`drlctl token new TIER` prints the line with which a machine joins",
+        )
 
 
 def _is_released_and_outdated(folder: Path, bundle: Path) -> bool:
-    """Whether a service repeats its first command after an upgrade, with a bundle that no longer loads."""
+    """Whether a service repeats its first command after an upgrade, with a bundle that no longer
+    loads.
+    """
     outdated = find_outdated(read_bundle(bundle))
     if outdated is None:
         return False
     releases = ReleaseFolder(folder)
-    known = (policy for each in releases.read_intact(releases.numbers()) for policy in each.release.policies.values())
+    known = (
+        policy
+        for each in releases.read_intact(releases.numbers())
+        for policy in each.release.policies.values()
+    )
     return any(policy.digest == outdated.digest for policy in known)
 
 
-def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:
-    """Add a node on the controller's machine to the site, by default as an edge.  None if it was removed.  Raises InvalidConfig."""
+def prepare_node(
+    folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME
+) -> Machine | None:
+    """Add a node on the controller's machine to the site, by default as an edge.
+
+    None if it was removed. Raises InvalidConfig.
+    """
     known = read_machine(folder / subfolder)
     try:
-        key = (ensure_own_key(folder / subfolder) if known is None else Keyring(folder / subfolder / "keys").own).public
+        key = (
+            ensure_own_key(folder / subfolder)
+            if known is None
+            else Keyring(folder / subfolder / "keys").own
+        ).public
     except InvalidConfig as exc:
         raise InvalidConfig(
-            f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that folder and `drlctl remove` its node"
+            f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that"
+            " folder and `drlctl remove` its node"
         ) from exc
+
     controller_key = Keyring(folder / "keys").own.public
     with edit_members(folder) as members:
         if key in members.removed:
             return None
         member = members.find_member(key) or members.add(name, key, tier or "edge")
         if tier not in (None, member.tier):
-            raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start over, remove {folder}")
+            raise InvalidConfig(
+                f"this machine is the site's {member.tier}, and cannot become its {tier}; to start"
+                f" over, remove {folder}"
+            )
+
         machine = Machine(
             controller_key=controller_key,
             controller_host=parse_host(from_this_host(members.listen)),
             controller_port=parse_port(members.listen),
-            membership=known.membership if known is not None else members.make_membership(member, controller_key),
+            membership=known.membership
+            if known is not None
+            else members.make_membership(member, controller_key),
             options=(known.options if known is not None else NodeOptions()).override(options),
         )
-        make_node_config(folder / subfolder, machine)  # only a check: if it raises, the new member is not saved
+
+        # Only a check: if it raises, the new member is not saved.
+        make_node_config(folder / subfolder, machine)
+
     if machine != known:
         save_machine(folder / subfolder, machine)
     return machine
@@ -205,10 +322,15 @@ def format_page_address(members: Members) -> str:
 
 
 def find_edge_address(folder: Path, name: str) -> str:
-    """The address at which other machines reach the site's edge of this name.  Raises InvalidConfig and InvalidInput."""
+    """The address at which other machines reach the site's edge of this name.
+
+    Raises InvalidConfig and InvalidInput.
+    """
     members = read_members(folder)
     addresses = {
-        one.name: format_tcp_address((one.place.hosts or members.public_hosts)[0], one.place.port, one.key)
+        one.name: format_tcp_address(
+            (one.place.hosts or members.public_hosts)[0], one.place.port, one.key
+        )
         for one in members.machines
         if one.tier == "edge" and one.place is not None
     }
@@ -225,7 +347,10 @@ def issue_token(
     *,
     is_ephemeral: bool = False,
 ) -> tuple[str, Invitation]:
-    """Issue a token for joining the site.  Returns it with the controller's record of it.  Raises InvalidConfig."""
+    """Issue a token for joining the site.
+
+    Returns it with the controller's record of it. Raises InvalidConfig.
+    """
     if is_ephemeral and tier not in TIERS:
         raise InvalidConfig(f"--ephemeral is for machines, got {tier}; leave the option out")
 
@@ -240,4 +365,6 @@ def issue_token(
     with edit_members(folder) as members:
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)
-    return encode_token(Token(tier, controller, members.public_hosts, parse_port(members.listen), seed)), invitation
+    return encode_token(
+        Token(tier, controller, members.public_hosts, parse_port(members.listen), seed)
+    ), invitation

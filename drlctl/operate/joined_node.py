@@ -1,15 +1,19 @@
 """The node of a machine that has joined a site: its configuration, and its process.
 
-The configuration has three sources.  The machine's options are those of `drlctl join`.  Its membership comes from the controller, and has
-its name, its tier and the upstream servers, towards the cloud.  The site's configuration is a scenario as text, and comes with each release.
+The configuration has three sources. The machine's options are those of `drlctl join`. Its
+membership comes from the controller, and has its name, its tier and the upstream servers, towards
+the cloud. The site's configuration is a scenario as text, and comes with each release.
 
 `drlctl join` calls `run_machine`, which takes these steps:
     1. A Follower begins to fetch the membership, and keeps it up to date.
     2. The node starts with the settings of an empty configuration, and loads its first release.
-    3. If that release gives other settings, the node raises OtherConfiguration.  `run_node` then makes it anew, in the same process.
-    4. If a later release or membership changes the settings, the node finishes its requests, and the whole process starts again.
-    5. On SIGTERM the node finishes its requests.  An ephemeral machine then leaves the site.
-The node's release loader (runtime/node/workers/release_loader.py) notices other settings by `SiteConfigurator.fits`, and calls `restart`.
+    3. If that release gives other settings, the node raises OtherConfiguration. `run_node` then
+       makes it anew, in the same process.
+    4. If a later release or membership changes the settings, the node finishes its requests, and
+       the whole process starts again.
+    5. On SIGTERM the node finishes its requests. An ephemeral machine then leaves the site.
+The node's release loader (runtime/node/workers/release_loader.py) notices other settings by
+`SiteConfigurator.fits`, and calls `restart`.
 """
 
 from __future__ import annotations
@@ -50,12 +54,20 @@ if TYPE_CHECKING:
     from drlctl.monitoring.http_status import PagesConfig
 
 DEVICE_HTTP = "127.0.0.1:8000"
-DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
+DEVICE_KEYS = (
+    "hedge",
+    "idle_after_s",
+    "max_in_flight",
+    "decision_budget_s",
+    "compute_power",
+    "radio_power",
+    "radio",
+)
 """The keys of a topology that no server reads."""
 
 
 def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> NodeConfig:
-    """The configuration of a machine's node, with the site's configuration.  Raises InvalidConfig.
+    """The configuration of a machine's node, with the site's configuration. Raises InvalidConfig.
 
     Its servers and the address of its controller may change while it runs.
     A node gets only the settings that it reads, so it does not start again when others change.
@@ -64,11 +76,19 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
     membership = machine.membership
     options = machine.options
     if membership.tier not in TIERS:
-        raise InvalidConfig(f"a {membership.tier} runs no node; for this option, join with the token of a device, an edge or a cloud")
+        raise InvalidConfig(
+            f"a {membership.tier} runs no node; for this option, join with the token of a device,"
+            " an edge or a cloud"
+        )
+
     is_device = membership.tier == "device"
     listen = machine.listen
     if not is_device and not parse_port(listen):
-        raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
+        raise InvalidConfig(
+            "other machines must find this server again, so --listen needs a fixed port; got"
+            f" {listen}"
+        )
+
     data = options.data or {}
     allowed_code = options.allowed_policies or ()
     config = NodeConfig(
@@ -87,7 +107,8 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
             networks=options.networks or (),
             strategies=() if is_device else allowed_code,
             data=data,
-            own_data=tuple(name for name, path in data.items() if name != path),  # `drlctl up` names an experiment's data by their path
+            # `drlctl up` names an experiment's data by their path.
+            own_data=tuple(name for name, path in data.items() if name != path),
             state_dir=str(folder / "jobs"),
             train_on=options.train_on or "",
             private=scenario.fit.data.private,
@@ -95,16 +116,24 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
     )
     if not is_device:
         return config
-    # A device uses all edges of the site, unless `drlctl up` has listed its servers and the scenario binds devices to edges.
-    reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
+
+    # A device uses all edges of the site, unless `drlctl up` has listed its servers and the
+    # scenario binds devices to edges.
+    reaches_all = not (
+        options.servers and any(group.edges for group in scenario.topology.devices.values())
+    )
     return replace(
         config,
-        other_edges=tuple(address for address in options.servers or () if address in machine.upstreams),
+        other_edges=tuple(
+            address for address in options.servers or () if address in machine.upstreams
+        ),
         edges_in_keyring=reaches_all,
         has_free_reports=bool(options.controls),
         ledger=str(folder / "ledger.json"),
-        # A device measures its power only if the configuration has the default one, and does not emulate the device.
-        measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
+        # A device measures its power only if the configuration has the default one, and does not
+        # emulate the device.
+        measures_power=scenario.topology.compute_power == Topology().compute_power
+        and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
         max_traces_per_s=scenario.site.max_traces_per_s,
@@ -112,12 +141,22 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
 
 
 def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] | None) -> Topology:
-    """The part of the topology that a node reads: of other tiers, only the emulated speed.  `providers`: the operator's choice."""
+    """The part of the topology that a node reads: of other tiers, only the emulated speed.
+
+    `providers`: the operator's choice.
+    """
     for path in list_named_files(topology):
         if path not in list_allowed_names():
-            raise InvalidConfig(f"the site's configuration names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
+            raise InvalidConfig(
+                f"the site's configuration names the file {path[:200]!r}, which DRLCTL_ALLOW of"
+                " this machine does not name"
+            )
+
     tiers = {name: topology.tier(name) for name in TIERS}
-    changes: dict[str, object] = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
+    changes: dict[str, object] = {
+        name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s)
+        for name, one in tiers.items()
+    }
     changes[tier] = replace(tiers[tier], providers=providers or tiers[tier].providers)
     if tier != "device":
         changes |= {key: getattr(Topology(), key) for key in DEVICE_KEYS}
@@ -125,7 +164,10 @@ def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] 
 
 
 class SiteConfigurator:
-    """Makes a node's configuration from its membership and its release.  It implements Configurator (runtime/node/workers)."""
+    """Makes a node's configuration from its membership and its release.
+
+    It implements Configurator (runtime/node/workers).
+    """
 
     def __init__(self, member: RunningMember) -> None:
         self._member = member
@@ -154,7 +196,10 @@ class SiteConfigurator:
         return self._member.condition
 
     def fits(self, site_config: str) -> bool:
-        """Whether this configuration gives the node its present configuration.  Raises DrlctlError if the node could not start with it."""
+        """Whether this configuration gives the node its present configuration.
+
+        Raises DrlctlError if the node could not start with it.
+        """
         config = make_node_config(self._folder, self._machine, site_config)
         if config.discover or config.announce:
             require("mdns")
@@ -168,7 +213,8 @@ class SiteConfigurator:
     read_limits = staticmethod(read_limits)
 
     def follow_membership(self) -> None:
-        """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change.
+        """Start again if an edge gets its first cloud or loses its last one, or if the listed
+        servers of a device change.
 
         A dismissed machine only stops.
         """
@@ -176,13 +222,15 @@ class SiteConfigurator:
             self._stop_node()
             return
 
-        listed = tuple(address for address in self._machine.options.servers or () if address in self.upstreams)
+        listed = tuple(
+            address for address in self._machine.options.servers or () if address in self.upstreams
+        )
         has_cloud = self.config.tier == "edge" and bool(self.upstreams)
         if (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream)):
             self.restart()
 
     def restart(self) -> None:
-        """Let the node finish its requests and end.  Any thread may call it."""
+        """Let the node finish its requests and end. Any thread may call it."""
         if not self.is_outdated:
             log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
             self._stop_node()
@@ -198,7 +246,9 @@ class SiteConfigurator:
             try:
                 return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
             except OtherConfiguration as other:
-                self.config = make_node_config(self._folder, self._machine, other.release.site_config)
+                self.config = make_node_config(
+                    self._folder, self._machine, other.release.site_config
+                )
                 self.number = other.release.number
 
     def _serve(self, config: NodeConfig) -> int:
@@ -208,13 +258,17 @@ class SiteConfigurator:
             from drlctl.frontends.http.frontend import HttpFrontend
 
             make_frontend = partial(
-                HttpFrontend, controller=self._machine.options.live_page or "", controls=self._machine.options.controls or ""
+                HttpFrontend,
+                controller=self._machine.options.live_page or "",
+                controls=self._machine.options.controls or "",
             )
         if not config.traces_url:
             return serve(config, pages, None, make_frontend, configurator=self)
         from drlctl.monitoring.traces import Traces
 
-        with contextlib.closing(Traces(config.traces_url, config.name, config.max_traces_per_s)) as traces:
+        with contextlib.closing(
+            Traces(config.traces_url, config.name, config.max_traces_per_s)
+        ) as traces:
             return serve(config, pages, traces.add, make_frontend, configurator=self)
 
 
@@ -227,7 +281,10 @@ def get_http_address(machine: Machine) -> str:
 
 
 def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
-    """The node's pages.  If other hosts can reach them, they have HTTPS and need the token.  Raises InvalidConfig."""
+    """The node's pages.
+
+    If other hosts can reach them, they have HTTPS and need the token. Raises InvalidConfig.
+    """
     http = get_http_address(machine)
     if not http:
         return None
@@ -235,20 +292,29 @@ def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
 
     if is_local(f"http://{http}"):
         return PagesConfig(address=http)
-    return PagesConfig(address=http, keys=folder / "keys", hosts=(machine.options.address or "", machine.membership.name))
+    return PagesConfig(
+        address=http,
+        keys=folder / "keys",
+        hosts=(machine.options.address or "", machine.membership.name),
+    )
 
 
 def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> int:
-    """Run the machine's node until SIGTERM, and return the exit code.  Raises InvalidConfig, also if it runs already.
+    """Run the machine's node until SIGTERM, and return the exit code.
 
-    If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
+    Raises InvalidConfig, also if it runs already.
+
+    If a new membership or release changes its configuration, the node finishes its requests, and
+    this program starts again.
     Raises NotAllowed if the controller refuses an ephemeral machine.
     """
-    os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
+    # A device listens without keys, and uses these towards other hosts.
+    os.environ["DRLCTL_KEYS"] = str(folder / "keys")
     member = RunningMember(folder, machine)
     configurator = SiteConfigurator(member)
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
+
     FORK_SERVER.start()  # before any thread
     with (
         contextlib.closing(FORK_SERVER),
@@ -262,9 +328,11 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
             if not configurator.is_outdated:
                 raise
             code = 0
+
     if member.is_dismissed:
         raise NotAllowed(member.refusal)
-    # Once systemd counts the process as started, systemd must restart it.  Otherwise its watchdog would not wait while the models load.
+    # Once systemd counts the process as started, systemd must restart it. Otherwise its watchdog
+    # would not wait while the models load.
     if configurator.is_outdated and not counts_as_started():
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code

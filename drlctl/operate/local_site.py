@@ -1,7 +1,8 @@
 """A whole site on this host, for `drlctl up` and for live comparisons.
 
-Its controller and its nodes are the processes of any site: `drlctl serve`, and one `drlctl join` for each machine of a scenario.
-They have keys, follow releases, and talk over the loopback interface.
+Its controller and its nodes are the processes of any site: `drlctl serve`, and one `drlctl join`
+for each machine of a scenario. They have keys, follow releases, and talk over the loopback
+interface.
 """
 
 from __future__ import annotations
@@ -41,16 +42,25 @@ from drlctl.site.machine import NodeOptions
 from drlctl.site.members import edit_members
 
 CONNECT_S = 10.0
-"""Longest wait for the devices to reach the cloud.  They serve without it, and an emulated link may begin with an outage."""
+"""Longest wait for the devices to reach the cloud.
+
+They serve without it, and an emulated link may begin with an outage.
+"""
 LOOK_S = 0.05
 
 
 def find_free_port() -> int:
-    """A free port of the loopback interface.  A process that starts again needs the port that its peers know.
+    """A free port of the loopback interface.
 
-    A connection that has just ended leaves the port in TIME_WAIT.  For a minute, Linux then gives it only to a program that names it.
+    A process that starts again needs the port that its peers know.
+
+    A connection that has just ended leaves the port in TIME_WAIT. For a minute, Linux then gives it
+    only to a program that names it.
     """
-    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()),
+    ):
         listener.accept()[0].close()
         return int(listener.getsockname()[1])
 
@@ -66,10 +76,14 @@ def launch_site(
     logs: Path | None = None,
     profile: Profile | None = None,
 ) -> RunningNodes:
-    """Start a new site whose configuration is the scenario.  The controller is among the result's `processes`.
+    """Start a new site whose configuration is the scenario.
 
-    `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
-    `http`: HOST:PORT at which the first device takes requests and shows the dashboard; empty for none.
+    The controller is among the result's `processes`.
+
+    `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the
+    pretrained policy.
+    `http`: HOST:PORT at which the first device takes requests and shows the dashboard; empty for
+    none.
     `controls`: the URL of a Playground, for that page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
     `profile`: the stage times that emulated tiers follow; None: those of this host.
@@ -84,24 +98,37 @@ def launch_site(
         with edit_members(folder) as members:
             members.has_open_pages = True
         policy_specs = dict.fromkeys(scenario.models, identify_code(policy_spec))
-        publish(folder, ensure_emulated_models(scenario, profile), policies, site_config=scenario, policy_specs=policy_specs, tell=note)
+        publish(
+            folder,
+            ensure_emulated_models(scenario, profile),
+            policies,
+            site_config=scenario,
+            policy_specs=policy_specs,
+            tell=note,
+        )
         nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 
         options = _allow_scenario(scenario, policy_spec)
         first_device = scenario.topology.list_names("device")[0]
         # The servers come first, so their addresses are known when a device starts.
-        for planned in make_node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
+        for planned in make_node_configs(
+            NodeConfig(name="device", tier="device", topology=scenario.topology),
+            scenario.num_devices,
+        ):
             home = folder / f"{NODE_NAME}-{planned.name}"
             own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")
             if planned.tier == "device" and scenario.topology.num_edges > 1:
-                own = replace(own, servers=tuple(nodes.addresses[name] for name in planned.upstreams))
+                own = replace(
+                    own, servers=tuple(nodes.addresses[name] for name in planned.upstreams)
+                )
             if planned.tier == "device" and policy_spec:
                 own = replace(own, allowed_policies=(allow_policy(policy_spec),))
             if planned.name == first_device:
                 home = folder / NODE_NAME
                 own = replace(own, http=http, live_page=f"http://{members.http}", controls=controls)
             prepare_node(folder, planned.name, planned.tier, own, home.name)
-            shutil.copytree(folder / "files", home / "files")  # an encrypted download takes seconds of CPU time
+            # An encrypted download takes seconds of CPU time.
+            shutil.copytree(folder / "files", home / "files")
             process = start_unit(make_node_unit(home)._replace(name=planned.name), logs or folder)
             nodes.add(planned, process, planned.upstream)
         _wait_for_links(nodes)
@@ -109,16 +136,32 @@ def launch_site(
     return nodes
 
 
-def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split: str) -> LiveSystem:
-    """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the objective and factors of its training."""
-    trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None, load_factors=None)
+def launch_live_site(
+    scenario: Scenario, bundle: Bundle, profile: Profile, split: str
+) -> LiveSystem:
+    """Like `launch_live`, on a new site that has released the bundle.
+
+    The bundle keeps the objective and factors of its training.
+    """
+    trained = replace(
+        scenario,
+        objective=bundle.manifest.cost_model.objective,
+        queue_factors=None,
+        fleet_factors=None,
+        load_factors=None,
+    )
     nodes = launch_site(trained, [ModelPolicy(bundle)], profile=profile)
     edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.list_names('edge')[0]}"
-    return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load
+
+    # Only a node may send the background load.
+    return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))
 
 
 def _allow_scenario(scenario: Scenario, policy_spec: str) -> NodeOptions:
-    """Allow the nodes to use the scenario's code, data and traces.  The user who named them operates all machines of this site."""
+    """Allow the nodes to use the scenario's code, data and traces.
+
+    The user who named them operates all machines of this site.
+    """
     os.environ[ALLOW_VARIABLE] = ",".join(list_allowed_names(list_named_files(scenario.topology)))
     access = build_job_access(scenario)
     options = NodeOptions(http="", networks=access.networks, data=access.data)
@@ -134,6 +177,9 @@ def _wait_for_links(nodes: RunningNodes) -> None:
     with Context() as context, Session(context, address) as device:
         while len(device.status().telemetry) < len(TIERS):
             if time.monotonic() > until_s:
-                note(f"after {CONNECT_S:g} s, the device does not yet reach the cloud; it serves without it")
+                note(
+                    f"after {CONNECT_S:g} s, the device does not yet reach the cloud; it serves"
+                    " without it"
+                )
                 return
             time.sleep(LOOK_S)

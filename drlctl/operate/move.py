@@ -1,4 +1,6 @@
-"""`drlctl move` between two addresses: check the target, release the move, and wait until the devices have left the source."""
+"""`drlctl move` between two addresses: check the target, release the move, and wait until the
+devices have left the source.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +30,21 @@ class Moved(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
 
 
-def move(context: Context, source: str, target: str, wait_s: float, tell: Callable[[str], None], release: Callable[[], None]) -> Moved:
-    """Move the service between the edges at two addresses. `wait_s`: longest wait for the devices. `tell` gets each step.
+def move(
+    context: Context,
+    source: str,
+    target: str,
+    wait_s: float,
+    tell: Callable[[str], None],
+    release: Callable[[], None],
+) -> Moved:
+    """Move the service between the edges at two addresses.
+
+    `wait_s`: longest wait for the devices. `tell` gets each step.
 
     `release`: brings a release with the move into use.
-    Raises InvalidConfig if the target is unfit, PeerLost and NotAllowed. A move that was interrupted can be repeated.
+    Raises InvalidConfig if the target is unfit, PeerLost and NotAllowed. A move that was
+    interrupted can be repeated.
     """
     began_s = time.monotonic()
     ids = make_session_ids()
@@ -68,6 +80,12 @@ def _check(source: Offer, target: Offer) -> None:
     if target.stopping:
         raise InvalidConfig(f"{target.name} is stopping; choose another edge")
     if target.models != source.models:
-        raise InvalidConfig(f"{target.name} does not serve the same release as {source.name}; `drlctl status` shows why")
+        raise InvalidConfig(
+            f"{target.name} does not serve the same release as {source.name}; `drlctl status` shows"
+            " why"
+        )
     if len(target.load.nodes) < len(source.load.nodes):
-        raise InvalidConfig(f"{source.name} reaches a cloud and {target.name} does not, so requests would fail; see `drlctl status`")
+        raise InvalidConfig(
+            f"{source.name} reaches a cloud and {target.name} does not, so requests would fail; see"
+            " `drlctl status`"
+        )

@@ -1,6 +1,8 @@
-"""One node as a process, with the policies of a device:  python -m drlctl.operate.node --config node.json
+"""One node as a process, with the policies of a device:  python -m drlctl.operate.node --config
+node.json
 
-`drlctl.runtime.node.process` has neither policies nor status pages; this module adds both.  It imports neither torch nor gymnasium.
+`drlctl.runtime.node.process` has neither policies nor status pages; this module adds both. It
+imports neither torch nor gymnasium.
 """
 
 from __future__ import annotations
@@ -33,10 +35,15 @@ def serve(
     make_frontend: Callable[[PagesConfig, Health], Frontend] | None = None,
     configurator: Configurator | None = None,
 ) -> int:
-    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
+    """Run one node until SIGTERM.
 
-    `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_frontend`: serves the pages, and requests too.
-    `configurator`: on a site, it makes the node's configuration from the configuration in each release.
+    The fallback of a device is the queue price if it has a release or a cost model, otherwise
+    device-only.
+
+    `pages`: its status pages; None for none. `on_outcome` gets each request's outcome.
+    `make_frontend`: serves the pages, and requests too.
+    `configurator`: on a site, it makes the node's configuration from the configuration in each
+    release.
     """
     fallback = _make_fallback(config)
     policies = None
@@ -44,15 +51,21 @@ def serve(
         from drlctl.policy.device_policy import PolicyLoader  # a server starts sooner without it
 
         policies = PolicyLoader(config)
-    if pages is None and not is_supervised():  # neither a page nor systemd asks for the node's health
-        return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
-    from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
+    # Neither a page nor systemd asks for the node's health.
+    if pages is None and not is_supervised():
+        return run_node(
+            config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator
+        )
+    # Only nodes with pages or a watchdog need it.
+    from drlctl.monitoring.node_metrics import NodeHealth
 
     health = NodeHealth()
     with contextlib.ExitStack() as stack:
         frontend: Frontend | None = None
         if pages is not None:
-            frontend = pages.serve(health) if make_frontend is None else make_frontend(pages, health)
+            frontend = (
+                pages.serve(health) if make_frontend is None else make_frontend(pages, health)
+            )
             stack.callback(frontend.close)
         stack.enter_context(notify_systemd(health))
         return run_node(config, fallback, health, frontend, on_outcome, policies, configurator)

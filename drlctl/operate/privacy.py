@@ -1,6 +1,8 @@
-"""Measures what each cut of a model reveals: it reconstructs the input from the tensors there, as an attacker would.
+"""Measures what each cut of a model reveals: it reconstructs the input from the tensors there, as
+an attacker would.
 
-`drlctl profile --privacy` calls it, and so does `publish` if the site's privacy limit needs the measurements.
+`drlctl profile --privacy` calls it, and so does `publish` if the site's privacy limit needs the
+measurements.
 """
 
 from __future__ import annotations
@@ -50,16 +52,22 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         return replace(profile, variants=variants)
 
     def store(self, directory: Path) -> None:
-        """Write `reconstruction_ssim` of the attacked variants into the model's manifest, by which devices limit what leaves them."""
+        """Write `reconstruction_ssim` of the attacked variants into the model's manifest, by which
+        devices limit what leaves them.
+        """
         manifest = load_manifest(directory)
         variants = manifest.variants | {
-            name: replace(manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts))
+            name: replace(
+                manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts)
+            )
             for name, cuts in self.privacy.items()
         }
         write_manifest(replace(manifest, variants=variants), directory)
 
     def format_rows(self) -> list[tuple[str, ...]]:
-        """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of training."""
+        """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of
+        training.
+        """
         return [
             (
                 f"{variant} {cut.cut}",
@@ -74,30 +82,46 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     def save_images(self, profile_path: Path) -> list[Path]:
-        """Write one PNG per variant beside the profile.  Without matplotlib there are none, and a warning."""
+        """Write one PNG per variant beside the profile.
+
+        Without matplotlib there are none, and a warning.
+        """
         try:
             from drlctl.experiments.output.reconstructions import write_reconstructions
         except MissingExtra as exc:
             log.warning("%s", exc)
             return []
+
         paths = []
         originals = self.unseen[:NUM_SHOWN, 0] / 255.0
         for variant, cuts in self.privacy.items():
-            rows = [(f"cut {cut.cut}\nNMSE {cut.nmse:.2f}", cut.guesses[:NUM_SHOWN]) for cut in cuts[1:]]
+            rows = [
+                (f"cut {cut.cut}\nNMSE {cut.nmse:.2f}", cut.guesses[:NUM_SHOWN]) for cut in cuts[1:]
+            ]
             paths.append(profile_path.with_name(f"{profile_path.stem}-reconstructed-{variant}.png"))
             write_reconstructions(paths[-1].with_suffix(""), originals, rows)
         return paths
 
 
-def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = None, variants: Sequence[str] = ()) -> Attacked:
-    """Attack every cut of these variants, or of all.  The attacker learns from the training split and attacks the test split.
+def attack_model(
+    directory: Path,
+    progress: Progress,
+    spec: AttackSpec | None = None,
+    variants: Sequence[str] = (),
+) -> Attacked:
+    """Attack every cut of these variants, or of all.
+
+    The attacker learns from the training split and attacks the test split.
 
     Raises UnknownModel for a model that was not trained on images.
     """
     engine = Engine(directory)
     manifest = engine.manifest
     if not manifest.dataset:
-        raise UnknownModel(f"{manifest.model!r} was not trained on images, so there are none to reconstruct")
+        raise UnknownModel(
+            f"{manifest.model!r} was not trained on images, so there are none to reconstruct"
+        )
+
     spec = spec or AttackSpec()
     _, splits = examples_of(find_spec(manifest.model), dict.fromkeys(SIZES, spec.max_images))
     own = splits["train"].array

@@ -1,4 +1,6 @@
-"""The one way to make a release.  The models, policies, configuration and moves that the owner does not change carry over.
+"""The one way to make a release.
+
+The models, policies, configuration and moves that the owner does not change carry over.
 
 `publish` takes these steps under the lock of the site's releases:
     1. find the release to build on, and apply the owner's changes to the configuration
@@ -7,8 +9,9 @@
     4. choose a policy for each model
     5. sign and write the release, and write the order that the controller takes up
 
-An order tells the controller which release to bring into use, and in which mode: after a `trial`, `direct`, or `back` as a rollback.
-A move sends the devices of one edge to another edge.  The pretrained policy is the pretrained agent that comes with drlctl.
+An order tells the controller which release to bring into use, and in which mode: after a `trial`,
+`direct`, or `back` as a rollback. A move sends the devices of one edge to another edge. The
+pretrained policy is the pretrained agent that comes with drlctl.
 """
 
 from __future__ import annotations
@@ -26,13 +29,24 @@ from drlctl.agents.own_policies import find_factory, find_heuristic
 from drlctl.envs.scenario import Scenario
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.named_policies import NamedPolicy
-from drlctl.policy.pretrained import follow_prices, follow_site_config, make_general_policy, measure_reference
+from drlctl.policy.pretrained import (
+    follow_prices,
+    follow_site_config,
+    make_general_policy,
+    measure_reference,
+)
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import compute_wake_cost
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
+from drlctl.runtime.errors import (
+    DrlctlError,
+    InvalidConfig,
+    InvalidInput,
+    InvalidRelease,
+    describe_unknown_name,
+)
 from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (
@@ -63,9 +77,15 @@ POLICY_KEYS = (
     "topology.uplink*",
     "topology.wan*",
 )
-"""Patterns of the configuration's keys from which policies are made.  If one changes, the released policies are adapted."""
+"""Patterns of the configuration's keys from which policies are made.
+
+If one changes, the released policies are adapted.
+"""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "load_factors", "model", "other_models")
-"""Patterns of the keys that a canary can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
+"""Patterns of the keys that a canary can judge.
+
+All other keys are the owner's requirements, which apply whatever they cost.
+"""
 IDLE_BYTES_PER_S = 90
 """The traffic of a device that no budget stops, about 8 MB a day."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
@@ -84,13 +104,18 @@ def publish(
     move: ReleasedMove | None = None,
     tell: Callable[[str], None] = log.info,
 ) -> tuple[Release, Order]:
-    """Make a release, sign it with the site's key, and order its rollout.  A site's first release is in use when its controller starts.
+    """Make a release, sign it with the site's key, and order its rollout.
 
-    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `site_config` replaces the site's, and
-    `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
-    and configuration.  `policy_specs` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
+    A site's first release is in use when its controller starts.
 
-    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
+    The models in `model_dirs` are added or replace other versions, and the `removed` ones go.
+    `site_config` replaces the site's, and `settings` then change keys as in `apply_settings`. A
+    model without one of `policies` keeps its policy, which follows the new version and
+    configuration. `policy_specs` gives models a rule, class or agent by name; "" is the pretrained
+    policy. `tell` gets lines for the owner.
+
+    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and
+    NotStored.
     """
     key = read_site_key(site)
     folder = ReleaseFolder(site)
@@ -98,21 +123,47 @@ def publish(
         base = _find_base(folder, tell, may_replace=move is None)
         before = read_site_config(site)
         text = change_site_config(before, site_config, settings)
-        mode = _choose_mode(folder, list_changes(before, text), mode, has_more=bool(model_dirs or policies or policy_specs))
+        mode = _choose_mode(
+            folder,
+            list_changes(before, text),
+            mode,
+            has_more=bool(model_dirs or policies or policy_specs),
+        )
         if site_config is None:
             text = _adopt_training(text, policies)
-        models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
+
+        models = _merge_models(
+            base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed
+        )
         signatures = {one.model: _describe_signature(folder, one) for one in base.models}
         for model in models:
-            if (old := signatures.get(model.model)) and old != (new := _describe_signature(folder, model)):
-                tell(f"warning: the signature of {model.model} changes from {old} to {new}; update the clients that use tensors")
+            if (old := signatures.get(model.model)) and old != (
+                new := _describe_signature(folder, model)
+            ):
+                tell(
+                    f"warning: the signature of {model.model} changes from {old} to {new}; update"
+                    " the clients that use tensors"
+                )
+
         if before and site_config is not None:
             _check_models(site_config, [one.model for one in models])
-        models = tuple(_ensure_privacy(folder, model, base, parse_site_config(text), tell) for model in models)
-        draft = replace(base, models=models, site_config=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
+        models = tuple(
+            _ensure_privacy(folder, model, base, parse_site_config(text), tell) for model in models
+        )
+        draft = replace(
+            base,
+            models=models,
+            site_config=name_models(text, [one.model for one in models]),
+            moves=_merge_moves(base, move),
+        )
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
         chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell)
-        release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
+        release = folder.add(
+            replace(
+                draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}
+            ),
+            key,
+        ).release
         if before:
             for line in list_changes(before, release.site_config).values():
                 tell(line)
@@ -120,9 +171,11 @@ def publish(
 
 
 def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
-    """Turn the value of --policy into the `policy_specs` of `publish`: for these models, or else for all models of the site.
+    """Turn the value of --policy into the `policy_specs` of `publish`: for these models, or else
+    for all models of the site.
 
-    A tuned rule does not get its constants here.  No file of the user is run.  Raises InvalidInput for an unknown name or a missing file.
+    A tuned rule does not get its constants here. No file of the user is run. Raises InvalidInput
+    for an unknown name or a missing file.
     """
     if not target:
         return {}
@@ -136,7 +189,10 @@ def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> d
 
 
 def change_site_config(before: str, site_config: Scenario | None, settings: Sequence[str]) -> str:
-    """The text of a configuration after the owner's change.  `before` is empty for a new site.  Raises InvalidConfig."""
+    """The text of a configuration after the owner's change.
+
+    `before` is empty for a new site. Raises InvalidConfig.
+    """
     if any(setting.strip().startswith(("model", "other_models")) for setting in settings):
         raise InvalidConfig(f"--set cannot change a site's models; {HOW_TO_CHANGE_MODELS}")
     given = before if site_config is None else format_site_config(site_config)
@@ -155,47 +211,69 @@ def _describe_shortfall(scenario: Scenario) -> str:
     least_bytes = IDLE_BYTES_PER_S * goals.period_s
     if (goals.traffic_bytes or least_bytes) < least_bytes:
         return (
-            f"a traffic budget of {goals.traffic_bytes:,.0f} bytes cannot be kept, because heartbeats and reports alone take about"
-            f" {least_bytes:,.0f} bytes in its period; give a larger one, such as --traffic 2GB"
+            f"a traffic budget of {goals.traffic_bytes:,.0f} bytes cannot be kept, because"
+            f" heartbeats and reports alone take about {least_bytes:,.0f} bytes in its period; give"
+            " a larger one, such as --traffic 2GB"
         )
-    _, heartbeat_joules = compute_wake_cost(scenario.topology.radio_power.radio_states, IDLE_PERIOD_S)
-    compute_joules = scenario.topology.compute_power.compute_above_idle_joules(goals.period_s / 86_400)
+
+    _, heartbeat_joules = compute_wake_cost(
+        scenario.topology.radio_power.radio_states, IDLE_PERIOD_S
+    )
+    compute_joules = scenario.topology.compute_power.compute_above_idle_joules(
+        goals.period_s / 86_400
+    )
     least_joules = compute_joules + heartbeat_joules * goals.period_s / IDLE_PERIOD_S
     if (goals.energy_joules or least_joules) < least_joules:
         return (
-            f"an energy budget of {goals.energy_joules:,g} J cannot be kept, because heartbeats and one second of inference a day take"
-            f" {least_joules:,g} J in its period; give a larger one, such as --energy 500Wh"
+            f"an energy budget of {goals.energy_joules:,g} J cannot be kept, because heartbeats and"
+            f" one second of inference a day take {least_joules:,g} J in its period; give a larger"
+            " one, such as --energy 500Wh"
         )
     return ""
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one builds on: the last one ordered, unless that still needs a canary; then the one in use.
+    """The release that the next one builds on: the last one ordered, unless that still needs a
+    canary; then the one in use.
 
-    `may_replace`: whether the new release may end that canary.  If not, a pending canary raises InvalidRelease.
+    `may_replace`: whether the new release may end that canary. If not, a pending canary raises
+    InvalidRelease.
     """
     present = folder.find_present()
     if not present:
         return Release(number=1, models=(), policies={})
+
     coming, mode = folder.coming()  # the release that is ordered or on canary; 0 for none
     if coming in (0, present):
         return folder.read(present).release
     if mode != "trial":
         return folder.read(coming).release
     if not may_replace:
-        raise InvalidRelease(f"release {coming} is being rolled out: wait for it to finish, or withdraw it with `drlctl rollback`")
-    tell(f"this ends the canary of release {coming}: release its models and policies again if you want them")
+        raise InvalidRelease(
+            f"release {coming} is being rolled out: wait for it to finish, or withdraw it with"
+            " `drlctl rollback`"
+        )
+
+    tell(
+        f"this ends the canary of release {coming}: release its models and policies again if you"
+        " want them"
+    )
     return folder.read(present).release
 
 
-def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMode, *, has_more: bool) -> RolloutMode:
-    """Choose how to roll out a release.  A failed canary must undo neither an owner's requirement nor an earlier, pending order.
+def _choose_mode(
+    folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMode, *, has_more: bool
+) -> RolloutMode:
+    """Choose how to roll out a release.
+
+    A failed canary must undo neither an owner's requirement nor an earlier, pending order.
 
     `has_more`: whether the release has models or policies, which should have their canary.
     """
     in_use = folder.state().view.present
     if mode != "trial" or not in_use:
         return mode
+
     coming, coming_mode = folder.coming()
     # `untried` names what must come into use without a canary.
     untried = sorted(changes.keys() - select_keys(changes, TRIED_KEYS))
@@ -204,24 +282,41 @@ def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMo
     if not untried:
         return mode
     if has_more:
-        raise InvalidRelease(f"{untried[0]} has no canary; release the rest when that is in use, or give --no-canary")
+        raise InvalidRelease(
+            f"{untried[0]} has no canary; release the rest when that is in use, or give --no-canary"
+        )
     return "direct"
 
 
 def _adopt_training(site_config: str, policies: Sequence[ModelPolicy]) -> str:
-    """Add the objective's weights that these policies were trained for to the configuration.  Weights that the owner has set stay."""
-    weights = {f"objective.{name}": value for policy in policies for name, value in asdict(policy.cost_model.objective).items()}
+    """Add the objective's weights that these policies were trained for to the configuration.
+
+    Weights that the owner has set stay.
+    """
+    weights = {
+        f"objective.{name}": value
+        for policy in policies
+        for name, value in asdict(policy.cost_model.objective).items()
+    }
     given = list_values(site_config)
-    return apply_settings(site_config, [f"{key}={value}" for key, value in weights.items() if key not in given])
+    return apply_settings(
+        site_config, [f"{key}={value}" for key, value in weights.items() if key not in given]
+    )
 
 
-def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel], removed: Sequence[str]) -> tuple[ReleasedModel, ...]:
+def _merge_models(
+    kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel], removed: Sequence[str]
+) -> tuple[ReleasedModel, ...]:
     if len({one.model for one in added}) < len(added):
-        raise InvalidRelease(f"a release has one version of each model, got {', '.join(one.model for one in added)}")
+        raise InvalidRelease(
+            f"a release has one version of each model, got {', '.join(one.model for one in added)}"
+        )
+
     models = {one.model: one for one in kept}
     for name in removed:
         if models.pop(name, None) is None:
             raise InvalidRelease(describe_unknown_name("model of the site", name, list(models)))
+
     models |= {one.model: one for one in added}
     if not models:
         raise InvalidRelease("a release needs a model, and this one would have none")
@@ -229,7 +324,10 @@ def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel],
 
 
 def _describe_signature(folder: ReleaseFolder, model: ReleasedModel) -> str:
-    """The names, types and shapes of a model's inputs and outputs; empty for a damaged model, which a release may replace."""
+    """The names, types and shapes of a model's inputs and outputs.
+
+    The result is empty for a damaged model, which a release may replace.
+    """
     try:
         manifest = folder.manifest(model)
     except DrlctlError:
@@ -239,25 +337,40 @@ def _describe_signature(folder: ReleaseFolder, model: ReleasedModel) -> str:
 
 
 def _check_models(site_config: Scenario, models: Sequence[str]) -> None:
-    """Raise InvalidConfig unless a scenario names the site's models, or none.  An outdated file must not remove a newer model."""
+    """Raise InvalidConfig unless a scenario names the site's models, or none.
+
+    An outdated file must not remove a newer model.
+    """
     if set(site_config.models) not in (set(models), {parse_site_config("").model}):
         raise InvalidConfig(
-            f"the scenario has the models {', '.join(site_config.models)}, but the site {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
+            f"the scenario has the models {', '.join(site_config.models)}, but the site"
+            f" {', '.join(models)}; {HOW_TO_CHANGE_MODELS}"
         )
 
 
 def _check_speeds(topology: Topology, full_model_s: float) -> None:
-    """Raise InvalidConfig if a node would be emulated as faster than its host.  It could neither start nor follow a rollback."""
+    """Raise InvalidConfig if a node would be emulated as faster than its host.
+
+    It could neither start nor follow a rollback.
+    """
     for usual, groups in ((topology.device, topology.devices), (topology.edge, topology.edges)):
         for name, group in groups.items():
             if usual.compute_slowdown(full_model_s) * group.time_factor < 1:
-                raise InvalidConfig(f"{name} cannot be emulated as faster than its host; raise its time_factor, got {group.time_factor}")
+                raise InvalidConfig(
+                    f"{name} cannot be emulated as faster than its host; raise its time_factor, got"
+                    f" {group.time_factor}"
+                )
 
 
 def _ensure_privacy(
-    folder: ReleaseFolder, model: ReleasedModel, base: Release, scenario: Scenario, tell: Callable[[str], None]
+    folder: ReleaseFolder,
+    model: ReleasedModel,
+    base: Release,
+    scenario: Scenario,
+    tell: Callable[[str], None],
 ) -> ReleasedModel:
-    """The model with privacy measurements of its allowed variants, if the site's limit needs them or its last version had them.
+    """The model with privacy measurements of its allowed variants, if the site's limit needs them
+    or its last version had them.
 
     Other weights reveal other things, so a version never takes the measurements of another.
     """
@@ -269,13 +382,20 @@ def _ensure_privacy(
             return False
         return any(info.reconstruction_ssim for info in manifest.variants.values())
 
-    measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
-    if not measured and scenario.workload.max_similarity in (0, 1):  # nothing may leave the device, or everything
+    measured = {
+        one.version: one
+        for one in (*base.models, model)
+        if one.model == model.model and is_measured(one)
+    }
+    # Nothing may leave the device, or everything.
+    if not measured and scenario.workload.max_similarity in (0, 1):
         return model
     model = measured.get(model.version, model)
     manifest = folder.manifest(model)
     missing = [
-        name for name in manifest.list_allowed_variants(scenario.allowance, "edge") if not manifest.variants[name].reconstruction_ssim
+        name
+        for name in manifest.list_allowed_variants(scenario.allowance, "edge")
+        if not manifest.variants[name].reconstruction_ssim
     ]
     if not missing:
         return model
@@ -283,17 +403,26 @@ def _ensure_privacy(
         try:
             from drlctl.operate.privacy import attack_model
 
-            tell(f"measuring what the partition points of {model.model} reveal of an image, which may take minutes")
+            tell(
+                f"measuring what the partition points of {model.model} reveal of an image, which"
+                " may take minutes"
+            )
             copy = shutil.copytree(folder.get_model_dir(model), Path(name) / "model")
             attack_model(copy, lambda *_: None, variants=missing).store(copy)
         except DrlctlError as exc:
-            tell(f"under a privacy limit, {model.model} stays on the devices, because its partition points cannot be measured: {exc}")
+            tell(
+                f"under a privacy limit, {model.model} stays on the devices, because its partition"
+                f" points cannot be measured: {exc}"
+            )
             return model
         return folder.add_model(copy)
 
 
 def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:
-    """The moves of the next release.  A new move ends each earlier move away from its source or its target."""
+    """The moves of the next release.
+
+    A new move ends each earlier move away from its source or its target.
+    """
     if move is None:
         return base.moves
     return (*(one for one in base.moves if one.source not in (move.source, move.target)), move)
@@ -310,9 +439,15 @@ def _choose_policies(
     """A policy for each model of the draft, which keeps to the draft's configuration."""
     given = {policy.cost_model.model: policy for policy in policies}
     if unknown := {*given, *policy_specs} - draft.versions.keys():
-        raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
+        raise InvalidRelease(
+            f"the policy is for model {min(unknown)!r}, but the release has"
+            f" {', '.join(draft.versions)}"
+        )
+
     scenario = parse_site_config(draft.site_config)
-    scenario.lossy.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
+    scenario.lossy.check_techniques(
+        {name for model in draft.models for name in folder.manifest(model).variants}
+    )
     is_outdated = select_keys(list_changes(base.site_config, draft.site_config), POLICY_KEYS)
     chosen = {}
     for model in draft.models:
@@ -320,24 +455,43 @@ def _choose_policies(
         manifest = folder.manifest(model)
         if name in given:
             policy = follow_prices(given[name], scenario, tell)
-            if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
-                tell(f"the policy for {name} has lossy actions that the site's configuration does not allow, so devices leave them out")
+            if not all(
+                scenario.allowance.allows(manifest, decision)
+                for decision in policy.cost_model.decisions
+            ):
+                tell(
+                    f"the policy for {name} has lossy actions that the site's configuration does"
+                    " not allow, so devices leave them out"
+                )
         elif name in policy_specs or (kept := _find_kept_policy(folder, base, name, tell)) is None:
-            policy_spec = policy_specs.get(name, base.policies[name].policy_spec if name in base.policies else "")
-            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, policy_spec), scenario, policy_spec)
+            policy_spec = policy_specs.get(
+                name, base.policies[name].policy_spec if name in base.policies else ""
+            )
+            policy = make_general_policy(
+                measure_reference(folder.get_model_dir(model), scenario, policy_spec),
+                scenario,
+                policy_spec,
+            )
         else:
             policy = kept
-            if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
+            # Without a version it fits all.
+            if is_outdated or (model not in base.models and policy.cost_model.model_version):
                 policy = follow_site_config(
-                    policy, measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec), scenario, tell
+                    policy,
+                    measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec),
+                    scenario,
+                    tell,
                 )
+
         policy.bundle.check_built(manifest)
         _check_heuristic(policy)
         chosen[name] = policy
     return chosen
 
 
-def _find_kept_policy(folder: ReleaseFolder, base: Release, model: str, tell: Callable[[str], None]) -> ModelPolicy | None:
+def _find_kept_policy(
+    folder: ReleaseFolder, base: Release, model: str, tell: Callable[[str], None]
+) -> ModelPolicy | None:
     """The policy that a model has so far; None if it has none that still loads."""
     if model not in base.policies:
         return None
@@ -345,15 +499,23 @@ def _find_kept_policy(folder: ReleaseFolder, base: Release, model: str, tell: Ca
         return folder.policy(base, model)
     except DrlctlError:
         successor = base.policies[model].policy_spec or "the pretrained policy"
-        tell(f"warning: the released policy for {model} no longer loads, so {successor} is set up anew")
+        tell(
+            f"warning: the released policy for {model} no longer loads, so {successor} is set up"
+            " anew"
+        )
         return None
 
 
 def _check_heuristic(policy: ModelPolicy) -> None:
-    """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
+    """Raise InvalidRelease if the site's limits leave a named rule no decision.
+
+    Only devices run a class or an agent.
+    """
     if find_heuristic(policy.policy_spec) is None:
         return
     try:
         NamedPolicy(policy.policy_spec, policy.cost_model, policy.bundle.manifest.cost_model)
     except InvalidInput as exc:
-        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy pretrained --no-canary`") from exc
+        raise InvalidRelease(
+            f"{exc.__cause__}; give another policy, such as `--policy pretrained --no-canary`"
+        ) from exc

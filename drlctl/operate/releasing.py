@@ -1,8 +1,10 @@
-"""The operator's side of a release: releasing a trained version, and following its rollout in the site's folder.
+"""The operator's side of a release: releasing a trained version, and following its rollout in the
+site's folder.
 
-A release is a numbered set of model versions and policies for the nodes of a site.  A command writes an order for it into the site's
-folder.  The controller, another process, carries the order out and saves its progress there.  `follow` only polls that saved state.
-In it, `view.present` is the number of the release in use, and `view.candidate` that of the release being rolled out.
+A release is a numbered set of model versions and policies for the nodes of a site. A command writes
+an order for it into the site's folder. The controller, another process, carries the order out and
+saves its progress there. `follow` only polls that saved state. In it, `view.present` is the number
+of the release in use, and `view.candidate` that of the release being rolled out.
 """
 
 from __future__ import annotations
@@ -27,9 +29,15 @@ LOOK_S = 0.1
 TAKEN_S = 10.0
 """Time within which a running controller takes up an order, unless the files are very large."""
 CATCH_UP_S = 15.0
-"""Longest wait for the last nodes once a release is in use.  The controller forgets a node that has gone after 10 s."""
+"""Longest wait for the last nodes once a release is in use.
+
+The controller forgets a node that has gone after 10 s.
+"""
 RESTART_S = 120.0
-"""Longest wait for nodes that have disconnected since the release came into use.  A restarting node is silent while it loads models."""
+"""Longest wait for nodes that have disconnected since the release came into use.
+
+A restarting node is silent while it loads models.
+"""
 
 
 class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,14 +53,21 @@ class RolloutEnd(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def release_trained(
-    site: Path, version: TrainedVersion, mode: RolloutMode = "trial", tell: Callable[[str], None] = print
+    site: Path,
+    version: TrainedVersion,
+    mode: RolloutMode = "trial",
+    tell: Callable[[str], None] = print,
 ) -> tuple[Release, Order]:
     """Order the rollout of a trained version.
 
-    Raises InvalidRelease unless it is better than the version that the site serves and harms no class or client, and like `publish`.
+    Raises InvalidRelease unless it is better than the version that the site serves and harms no
+    class or client, and like `publish`.
     """
     if not version.comparison.is_better:
-        raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it anyway")
+        raise InvalidRelease(
+            f"{version.describe()}; `drlctl release {version.folder}` releases it anyway"
+        )
+
     releases = ReleaseFolder(site)
     if number := releases.find_present():
         served = releases.read(number).release.versions.get(version.model)
@@ -60,14 +75,16 @@ def release_trained(
         served = None
     if served not in (None, version.old_version, version.version):
         raise InvalidRelease(
-            f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
-            f" `drlctl release {version.folder}` releases it anyway"
+            f"the job was compared with version {version.old_version} of {version.model!r}, but the"
+            f" site serves {served}; `drlctl release {version.folder}` releases it anyway"
         )
     return publish(site, [Path(version.folder)], mode=mode, tell=tell)
 
 
 def adopt_versions_in_use(site: Path) -> None:
-    """Point the names of trained models to the versions that the site serves, so that the next job starts from those."""
+    """Point the names of trained models to the versions that the site serves, so that the next job
+    starts from those.
+    """
     releases = ReleaseFolder(site)
     if number := releases.find_present():
         for model, version in releases.read(number).release.versions.items():
@@ -75,7 +92,10 @@ def adopt_versions_in_use(site: Path) -> None:
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
-    """Wait until an order is carried out or has failed, even across restarts of the controller.  `tell` gets each update once."""
+    """Wait until an order is carried out or has failed, even across restarts of the controller.
+
+    `tell` gets each update once.
+    """
     folder = ReleaseFolder(site)
     began_at_s = time.monotonic()
     in_use_at_s: float | None = None
@@ -87,23 +107,34 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
         if state.order_id >= order.id and state.view.present == order.number:
             in_use_at_s = in_use_at_s or now_s
             most_nodes = max(most_nodes, state.view.num_nodes)
+
         num_gone = max(0, most_nodes - state.view.num_nodes)
         # The limit on waiting begins when the release comes into use.
         is_patient = now_s - (in_use_at_s or now_s) < (RESTART_S if num_gone else CATCH_UP_S)
-        if (end := find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)) is not None:
+        if (
+            end := find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)
+        ) is not None:
             return end
+
         news = _list_news(order, state) if state.order_id >= order.id else []
         if not news and now_s - began_at_s > TAKEN_S:
             news = [f"release {order.number} waits for the controller of {site}; is it running?"]
+
         for line in news:
             if line not in told:
                 tell(line)
+
         told = news
         time.sleep(LOOK_S)
 
 
-def find_rollout_end(order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0) -> RolloutEnd | None:
-    """The result of an order; None while it has none yet.  `is_patient`: wait for nodes that are behind or gone."""
+def find_rollout_end(
+    order: Order, state: RolloutState, *, is_patient: bool, num_gone: int = 0
+) -> RolloutEnd | None:
+    """The result of an order; None while it has none yet.
+
+    `is_patient`: wait for nodes that are behind or gone.
+    """
     view = state.view
     if state.order_id < order.id or view.candidate == order.number:
         return None
@@ -117,10 +148,22 @@ def find_rollout_end(order: Order, state: RolloutState, *, is_patient: bool, num
         return RolloutEnd(release=order.number, result="everywhere", reason=view.news, rollout=view)
     if is_patient:
         return None
-    return RolloutEnd(release=order.number, result="in use", reason=view.news, rollout=view, num_gone=num_gone)
+
+    return RolloutEnd(
+        release=order.number, result="in use", reason=view.news, rollout=view, num_gone=num_gone
+    )
 
 
 def _list_news(order: Order, state: RolloutState) -> list[str]:
     view = state.view
-    errors = [f"{node.name} cannot load it: {node.release.error}" for node in view.nodes if node.release.error]
-    return [view.news if view.candidate == order.number else f"release {order.number} is in use, and is rolling out", *errors]
+    errors = [
+        f"{node.name} cannot load it: {node.release.error}"
+        for node in view.nodes
+        if node.release.error
+    ]
+    return [
+        view.news
+        if view.candidate == order.number
+        else f"release {order.number} is in use, and is rolling out",
+        *errors,
+    ]

@@ -18,15 +18,24 @@ LOOK_S = 0.2
 
 
 def wait_for_confirmation(site: Path, removed: Member) -> list[str]:
-    """Wait up to CONFIRM_S, and return the names of the first few machines that may still trust the removed member.
+    """Wait up to CONFIRM_S, and return the names of the first few machines that may still trust the
+    removed member.
 
     The other machines of its tier do not count, because they never trusted it.
     """
     missing = ["the controller"]
     until_s = time.monotonic() + CONFIRM_S
-    with Context(str(site / "keys")) as context, closing(Questions(context, {"controller": format_controller_address(site)})) as questions:
+    with (
+        Context(str(site / "keys")) as context,
+        closing(Questions(context, {"controller": format_controller_address(site)})) as questions,
+    ):
         while missing and is_served(site) and time.monotonic() < until_s:
             time.sleep(LOOK_S)
             if isinstance(report := questions.ask().processes["controller"], ControllerReport):
-                missing = [name for tier, names in report.unconfirmed.items() if tier != removed.tier for name in names]
+                missing = [
+                    name
+                    for tier, names in report.unconfirmed.items()
+                    if tier != removed.tier
+                    for name in names
+                ]
     return missing

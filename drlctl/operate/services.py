@@ -1,4 +1,6 @@
-"""A machine's processes, and how they run as children of a command.  systemd_units.py runs them as services."""
+"""A machine's processes, and how they run as children of a command. systemd_units.py runs them as
+services.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ from drlctl.site.folder import NODE_NAME
 START_S = 600.0
 """Longest wait for a process to start, in which it can load large models."""
 HEAD_START_S = 10.0
-"""Longest time that a node starts alone, before the other processes.  A node that has lost its release needs the controller."""
+"""Longest time that a node starts alone, before the other processes.
+
+A node that has lost its release needs the controller.
+"""
 
 
 class Unit(NamedTuple):
@@ -52,15 +57,30 @@ def make_node_unit(folder: Path) -> Unit:
 
 
 def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> Process:
-    """Run a unit as a child process, without systemd.  It logs into the folder `logs`, or else to stderr.  Raises SystemFailure."""
+    """Run a unit as a child process, without systemd.
+
+    It logs into the folder `logs`, or else to stderr. Raises SystemFailure.
+    """
     log = logs / f"{unit.name}.log" if logs else None
-    return Process([*unit.command, "--exit-with-parent"], unit.name, START_S, log, shows_log=not logs, waits=waits)
+    return Process(
+        [*unit.command, "--exit-with-parent"],
+        unit.name,
+        START_S,
+        log,
+        shows_log=not logs,
+        waits=waits,
+    )
 
 
-def run_units(prepare: Callable[[], Sequence[Unit]], on_ready: Callable[[], None], first: Unit | None) -> None:
-    """Run the units that `prepare` returns until SIGTERM or SIGINT, and start one again that ends.  Raises SystemFailure at the start.
+def run_units(
+    prepare: Callable[[], Sequence[Unit]], on_ready: Callable[[], None], first: Unit | None
+) -> None:
+    """Run the units that `prepare` returns until SIGTERM or SIGINT, and start one again that ends.
 
-    `first`: a node that needs no preparation.  It starts before anything else, because requests wait for it.
+    Raises SystemFailure at the start.
+
+    `first`: a node that needs no preparation. It starts before anything else, because requests wait
+    for it.
     """
     with ExitStack() as stack:
         processes = []
@@ -68,9 +88,11 @@ def run_units(prepare: Callable[[], Sequence[Unit]], on_ready: Callable[[], None
             early = start_unit(first, waits=False)
             stack.callback(early.stop)
             early.wait_for_output(HEAD_START_S)
+
         units = prepare()
         if first not in units:  # the node was removed from the site
             stack.close()
+
         for unit in units:
             processes.append(early if unit == first else start_unit(unit, waits=False))
             stack.callback(processes[-1].stop)
@@ -79,6 +101,9 @@ def run_units(prepare: Callable[[], Sequence[Unit]], on_ready: Callable[[], None
 
 
 def check_systemd() -> None:
-    """Raise InvalidConfig unless systemd manages this host.  Source of the test: sd_booted(3)."""
+    """Raise InvalidConfig unless systemd manages this host. Source of the test: sd_booted(3)."""
     if not Path("/run/systemd/system").is_dir():
-        raise InvalidConfig("--service needs a host that was started with systemd; without the option, drlctl runs in the foreground")
+        raise InvalidConfig(
+            "--service needs a host that was started with systemd; without the option, drlctl runs"
+            " in the foreground"
+        )

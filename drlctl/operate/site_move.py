@@ -1,6 +1,7 @@
 """`drlctl move` hands the devices of one edge to another edge, for example before maintenance.
 
-move.py has the steps.  This module finds the two edges by name, and publishes the release that makes the first send its devices away.
+move.py has the steps. This module finds the two edges by name, and publishes the release that makes
+the first send its devices away.
 """
 
 from __future__ import annotations
@@ -18,13 +19,22 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.transport.sockets import Context
 
 
-def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
-    """Move devices between two edges, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
+def move_in_site(
+    site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]
+) -> Moved:
+    """Move devices between two edges, given by name.
+
+    Raises like `move`, and InvalidInput and InvalidRelease.
+    """
     old, new = (find_edge_address(site, name) for name in (source, target))
 
     def release() -> None:
         made, order = publish(
-            site, mode="direct", move=ReleasedMove(source=source, source_key=split_address(old)[1], target=target, target_address=new)
+            site,
+            mode="direct",
+            move=ReleasedMove(
+                source=source, source_key=split_address(old)[1], target=target, target_address=new
+            ),
         )
         tell(f"release {made.number}: {made.label}")
         if (end := follow(site, order, tell)).result == "withdrawn":

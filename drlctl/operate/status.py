@@ -14,7 +14,14 @@ from drlctl.monitoring.health import blame, group_problems, judge_node
 from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
+from drlctl.runtime.messages import (
+    TIERS,
+    ControllerReport,
+    LatencyCounts,
+    Refused,
+    StatusQuery,
+    StatusReport,
+)
 from drlctl.runtime.messages.goals import SLO_INFEASIBLE, GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
@@ -41,27 +48,41 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The replies of all processes."""
 
     processes: dict[str, ProcessReport]
-    """Name -> the reply of that process.  A process that was given by its address and does not answer is named by the address."""
+    """Name -> the reply of that process.
+
+    A process that was given by its address and does not answer is named by the address.
+    """
     problems: tuple[str, ...]
     """What does not work, the worst first."""
     routes: RouteMap = RouteMap()
-    """Which devices use which edges.  If it comes from the controller, it counts the requests of the last 10 s."""
+    """Which devices use which edges.
+
+    If it comes from the controller, it counts the requests of the last 10 s.
+    """
     goals: tuple[GoalSummary, ...] = ()
 
     @property
     def nodes(self) -> dict[str, StatusReport]:
         """The nodes that answer, from the device up."""
-        nodes = [(name, report) for name, report in self.processes.items() if isinstance(report, StatusReport)]
+        nodes = [
+            (name, report)
+            for name, report in self.processes.items()
+            if isinstance(report, StatusReport)
+        ]
         return dict(sorted(nodes, key=lambda node: (TIERS.index(node[1].tier), node[0])))
 
     @property
     def controllers(self) -> dict[str, ControllerReport]:
         """The controllers that answer."""
-        return {name: report for name, report in self.processes.items() if isinstance(report, ControllerReport)}
+        return {
+            name: report
+            for name, report in self.processes.items()
+            if isinstance(report, ControllerReport)
+        }
 
 
 class Questions:
-    """Connections to all processes of a system.  Not thread-safe."""
+    """Connections to all processes of a system. Not thread-safe."""
 
     def __init__(self, context: Context, addresses: Mapping[str, str]) -> None:
         """`addresses`: by name; a process without a known name has its address as the name."""
@@ -77,13 +98,21 @@ class Questions:
         replies: dict[str, ProcessReport] = {}
         unsent = set(self._dealers)
         while len(replies) < len(self._dealers) and time.monotonic() < until_s:
-            unsent -= {name for name in unsent if self._dealers[name].send(to_frames(StatusQuery(request_id=request_id)))}
+            unsent -= {
+                name
+                for name in unsent
+                if self._dealers[name].send(to_frames(StatusQuery(request_id=request_id)))
+            }
             self._poller.wait(RETRY_S)
             for name in self._dealers.keys() - replies.keys():
                 reply = self._read(name, request_id)
                 if reply is not None:
                     replies[name] = reply
-        silent = {name: Silent(reason=f"{address} does not respond") for name, address in self._addresses.items()}
+
+        silent = {
+            name: Silent(reason=f"{address} does not respond")
+            for name, address in self._addresses.items()
+        }
         return build_status(silent | replies)
 
     def close(self) -> None:
@@ -97,15 +126,21 @@ class Questions:
             try:
                 message = from_frames(frames, MAX_LIST_BYTES)[0]
             except OtherVersion as exc:
-                return Silent(reason=str(exc.name_peer(split_address(self._addresses[name])[0])), is_refused=True)
+                return Silent(
+                    reason=str(exc.name_peer(split_address(self._addresses[name])[0])),
+                    is_refused=True,
+                )
             except MalformedMessage as exc:
                 return Silent(reason=f"{self._addresses[name]} sent an invalid response: {exc}")
+
             if getattr(message, "request_id", None) != request_id:
                 continue  # it is late
             if isinstance(message, StatusReport | ControllerReport):
                 return message
             if isinstance(message, Refused):
-                return Silent(reason=f"{name} rejected the status request: {message.message}", is_refused=True)
+                return Silent(
+                    reason=f"{name} rejected the status request: {message.message}", is_refused=True
+                )
             return Silent(reason="it is not a node")
         return None
 
@@ -118,30 +153,59 @@ def fetch_slo_warnings(address: str, keys: str) -> list[str]:
 
 
 def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
-    """Combine the replies of these processes into a status.  A process that answers is listed under its own name."""
+    """Combine the replies of these processes into a status.
+
+    A process that answers is listed under its own name.
+    """
     named: dict[str, ProcessReport] = {}
     for given, report in processes.items():
         if isinstance(report, StatusReport):
             name = report.name
         else:
             name = "controller" if isinstance(report, ControllerReport) else given
-        named[given if name in named else name] = report  # of two with one name, the second keeps the name by which it was asked
+        # Of two with one name, the second keeps the name by which it was asked.
+        named[given if name in named else name] = report
+
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
-    asked = {name: report.goals for name, report in named.items() if isinstance(report, StatusReport) and report.tier == "device"}
+    asked = {
+        name: report.goals
+        for name, report in named.items()
+        if isinstance(report, StatusReport) and report.tier == "device"
+    }
+
     # A controller's summary of the goals is better if it covers more devices than were asked.
-    goals = next((report.goals for report in controllers if report.num_devices > len(asked)), summarise_goals(asked))
+    goals = next(
+        (report.goals for report in controllers if report.num_devices > len(asked)),
+        summarise_goals(asked),
+    )
     own = [problem for name, report in named.items() for problem in _judge_process(name, report)]
-    known = {(problem.kind, problem.machine) for problem in own}  # a node's own word is newer than the controller's
-    told = [problem for report in controllers for problem in report.problems if (problem.kind, problem.machine) not in known]
-    problems = tuple(problem.text for group in group_problems([*own, *told]).values() for problem in group)
-    return SystemStatus(processes=named, goals=goals, routes=_choose_route_map(named), problems=problems)
+
+    # A node's own word is newer than the controller's.
+    known = {(problem.kind, problem.machine) for problem in own}
+    told = [
+        problem
+        for report in controllers
+        for problem in report.problems
+        if (problem.kind, problem.machine) not in known
+    ]
+    problems = tuple(
+        problem.text for group in group_problems([*own, *told]).values() for problem in group
+    )
+    return SystemStatus(
+        processes=named, goals=goals, routes=_choose_route_map(named), problems=problems
+    )
 
 
 def _judge_process(name: str, report: ProcessReport) -> Iterator[Problem]:
     if isinstance(report, Silent) and report.is_refused:
         yield Problem("down", name, report.reason)
     elif isinstance(report, Silent):
-        yield blame("down", name, f"is DOWN: {report.reason}; see `journalctl -u 'drlctl-*'` or its terminal, and restart it")
+        yield blame(
+            "down",
+            name,
+            f"is DOWN: {report.reason}; see `journalctl -u 'drlctl-*'` or its terminal, and"
+            " restart it",
+        )
     elif report.stopping:
         yield blame("down", name, "is stopping; start it again")
     elif isinstance(report, StatusReport):
@@ -149,9 +213,18 @@ def _judge_process(name: str, report: ProcessReport) -> Iterator[Problem]:
 
 
 def _choose_route_map(processes: Mapping[str, ProcessReport]) -> RouteMap:
-    """The route map from the devices that were asked, or a controller's map if that has more devices."""
-    routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
-    asked = build_route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
+    """The route map from the devices that were asked, or a controller's map if that has more
+    devices.
+    """
+    routes = {
+        name: report.routes
+        for name, report in processes.items()
+        if isinstance(report, StatusReport) and report.tier == "device"
+    }
+    asked = build_route_map(
+        routes,
+        {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()},
+    )
     told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
     return max([asked, *told], key=lambda each: each.num_devices)
 
@@ -160,30 +233,47 @@ def subtract_status(now: SystemStatus, before: SystemStatus) -> SystemStatus:
     """The status with only those requests that have ended since `before`."""
     earlier = before.nodes
     processes = {
-        name: _subtract_report(report, earlier.get(name)) if isinstance(report, StatusReport) else report
+        name: _subtract_report(report, earlier.get(name))
+        if isinstance(report, StatusReport)
+        else report
         for name, report in now.processes.items()
     }
     return replace(now, processes=processes, routes=_choose_route_map(processes))
 
 
 def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusReport:
-    """A node's report with only the requests that have ended since `before`; with all of them if it has restarted since then."""
+    """A node's report with only the requests that have ended since `before`; with all of them if it
+    has restarted since then.
+    """
     if before is None or before.pid != now.pid:
         return now
-    if now.counters.get("results", 0) < before.counters.get("results", 0):  # a node that restarts itself keeps its process id
+    # A node that restarts itself keeps its process id.
+    if now.counters.get("results", 0) < before.counters.get("results", 0):
         return now
+
     # A count with `num_requests=0` serves as the key of its kind of decision.
     counted = {replace(one, num_requests=0): one.num_requests for one in before.decisions}
-    decisions = [replace(one, num_requests=one.num_requests - counted.get(replace(one, num_requests=0), 0)) for one in now.decisions]
+    decisions = [
+        replace(one, num_requests=one.num_requests - counted.get(replace(one, num_requests=0), 0))
+        for one in now.decisions
+    ]
     latencies = now.latencies
     if latencies and before.latencies:
         numbers = tuple(map(operator.sub, latencies.numbers, before.latencies.numbers))
-        latencies = LatencyCounts(numbers=numbers, total_s=max(0.0, latencies.total_s - before.latencies.total_s))
+        latencies = LatencyCounts(
+            numbers=numbers, total_s=max(0.0, latencies.total_s - before.latencies.total_s)
+        )
+
     sent = {route.edge: route.num_sent for route in before.routes}
     return replace(
         now,
-        routes=tuple(replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
-        counters={name: number - before.counters.get(name, 0) for name, number in now.counters.items()},
+        routes=tuple(
+            replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0)))
+            for one in now.routes
+        ),
+        counters={
+            name: number - before.counters.get(name, 0) for name, number in now.counters.items()
+        },
         decisions=tuple(one for one in decisions if one.num_requests),
         latencies=latencies,
     )

@@ -1,7 +1,8 @@
 """The status of a running system as text that fits 80 columns.
 
-The status has the reports of the processes that were asked, which need not be all.  A node's `telemetry` describes the node itself, and
-then the upstream nodes that it reaches.  Its `links` likewise lead upwards.  So tiers that were not asked can be shown too.
+The status has the reports of the processes that were asked, which need not be all. A node's
+`telemetry` describes the node itself, and then the upstream nodes that it reaches. Its `links`
+likewise lead upwards. So tiers that were not asked can be shown too.
 """
 
 from __future__ import annotations
@@ -34,15 +35,26 @@ SHOWN_DECISIONS = 8
 
 
 def print_status(status: SystemStatus, file: TextIO, since: str = "since the start") -> None:
-    """Print what is wrong, then nodes, links, routes, decisions and the controller.  `since`: the time in which requests were counted."""
+    """Print what is wrong, then nodes, links, routes, decisions and the controller.
+
+    `since`: the time in which requests were counted.
+    """
     nodes = list(status.nodes.values())
     devices = [node for node in nodes if node.tier == "device"]
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
-    blocks: list[Grid | list[str]] = [_tabulate_nodes(status), _tabulate_links(nodes, has_map=has_map)]
+    blocks: list[Grid | list[str]] = [
+        _tabulate_nodes(status),
+        _tabulate_links(nodes, has_map=has_map),
+    ]
     if has_map:
         blocks += [_tabulate_edges(status.routes), _describe_routes(status.routes)]
+
     blocks += [
-        [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)],
+        [
+            line
+            for node in nodes
+            for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)
+        ],
         [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
         _describe_replies(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
@@ -63,7 +75,9 @@ def _find_unasked(status: SystemStatus) -> dict[str, NodeTelemetry]:
     """The telemetry of the tiers that were not asked, as the downstream nodes report it."""
     nodes = status.nodes.values()
     asked = {node.tier for node in nodes}
-    return {seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked}
+    return {
+        seen.tier: seen for node in nodes for seen in node.telemetry[1:] if seen.tier not in asked
+    }
 
 
 def _tabulate_edges(routes: RouteMap) -> Grid:
@@ -73,7 +87,11 @@ def _tabulate_edges(routes: RouteMap) -> Grid:
         (
             _clip_label(edge.seen.edge),
             # A longer reason than "stopping" would make the column too wide.
-            "LOST" if edge.seen.state == SILENT else edge.seen.state if len(edge.seen.state) <= len("stopping") else "unusable",
+            "LOST"
+            if edge.seen.state == SILENT
+            else edge.seen.state
+            if len(edge.seen.state) <= len("stopping")
+            else "unusable",
             str(edge.num_devices),
             f"{edge.seen.num_sent / total:.0%}" if total else "-",
             f"{edge.speed:.0%}" if edge.speed else "-",
@@ -83,7 +101,10 @@ def _tabulate_edges(routes: RouteMap) -> Grid:
         )
         for edge in routes.edges
     ]
-    return Grid(header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"), rows=tuple(rows))
+    return Grid(
+        header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"),
+        rows=tuple(rows),
+    )
 
 
 def _describe_routes(routes: RouteMap) -> list[str]:
@@ -91,8 +112,14 @@ def _describe_routes(routes: RouteMap) -> list[str]:
     lines = []
     for group in routes.groups:
         total = sum(group.sent.values())
-        used = [f"{edge} {number / total:.0%}" if total else edge for edge, number in group.sent.items()]
-        lines.append(f"{group.label} -> {', '.join(used) or 'no edge'}" + (f"; LOST: {', '.join(group.lost)}" if group.lost else ""))
+        used = [
+            f"{edge} {number / total:.0%}" if total else edge for edge, number in group.sent.items()
+        ]
+        lines.append(
+            f"{group.label} -> {', '.join(used) or 'no edge'}"
+            + (f"; LOST: {', '.join(group.lost)}" if group.lost else "")
+        )
+
     rest = routes.num_devices - sum(group.num_devices for group in routes.groups)
     if rest:
         return [*lines, f"{rest} more devices have other routes"]
@@ -106,20 +133,30 @@ def _clip_label(label: str) -> str:
 
 
 def _describe_edges(node: StatusReport, *, is_alone: bool) -> list[str]:
-    """Lines about the edges that a device knows, if it is the only device, or about where an edge has moved its service."""
+    """Lines about the edges that a device knows, if it is the only device, or about where an edge
+    has moved its service.
+    """
     if node.moved_to:
         lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"]
     else:
         lines = []
+
     for edge in sorted(node.edges, key=lambda edge: edge.state != IN_USE) if is_alone else ():
         which = f"{edge.name or 'an edge'} at {split_address(edge.address)[0]}"
-        lines.append(f"{node.name} uses {which}" if edge.state == IN_USE else f"{node.name} knows {which}: {edge.state}")
+        lines.append(
+            f"{node.name} uses {which}"
+            if edge.state == IN_USE
+            else f"{node.name} knows {which}: {edge.state}"
+        )
     return lines
 
 
 def _describe_models(status: SystemStatus) -> list[str]:
     """The models, with the nodes that serve them."""
-    nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_find_unasked(status)}
+    nodes = {
+        **{name: node.telemetry[0] for name, node in status.nodes.items()},
+        **_find_unasked(status),
+    }
     holders: dict[str, list[str]] = {}
     for name, node in nodes.items():
         holders.setdefault(", ".join(node.versions) or "no model", []).append(name)
@@ -129,14 +166,20 @@ def _describe_models(status: SystemStatus) -> list[str]:
 def _describe_autonomy(status: SystemStatus) -> list[str]:
     """What the devices can compute while they reach no server."""
     controllers = status.controllers.values()
-    asked = {name: "; ".join(node.telemetry[0].list_gaps()) for name, node in status.nodes.items() if node.tier == "device"}
+    asked = {
+        name: "; ".join(node.telemetry[0].list_gaps())
+        for name, node in status.nodes.items()
+        if node.tier == "device"
+    }
     gaps = {name: gap for report in controllers for name, gap in report.device_gaps.items()} | asked
     lines = [f"alone, {name} {gap} (too little memory)" for name, gap in gaps.items() if gap]
 
     num_with_gaps = max([len(lines), *(report.num_with_gaps for report in controllers)])
     num_devices = max([len(gaps), *(report.num_devices for report in controllers)])
     if num_with_gaps > len(lines):
-        lines.append(f"{num_with_gaps - len(lines)} more devices lack memory; run `drlctl status` on them")
+        lines.append(
+            f"{num_with_gaps - len(lines)} more devices lack memory; run `drlctl status` on them"
+        )
     if num_devices > num_with_gaps:
         lines.append(f"alone, every {'other ' if lines else ''}device can run all models")
     return lines
@@ -144,29 +187,58 @@ def _describe_autonomy(status: SystemStatus) -> list[str]:
 
 def _describe_software(status: SystemStatus) -> list[str]:
     """The versions of drlctl, with the processes that run them."""
-    replies = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
-    told = {name: version for report in status.controllers.values() for name, version in report.device_software.items()}
+    replies = {
+        name: report for name, report in status.processes.items() if not isinstance(report, Silent)
+    }
+    told = {
+        name: version
+        for report in status.controllers.values()
+        for name, version in report.device_software.items()
+    }
     runners: dict[str, list[str]] = {}
-    for name, version in (told | {name: report.software for name, report in replies.items()}).items():
+    for name, version in (
+        told | {name: report.software for name, report in replies.items()}
+    ).items():
         runners.setdefault(version, []).append(name)
-    return [f"drlctl on {_join_names(names)}: {version or 'unknown version'}" for version, names in runners.items()]
+
+    return [
+        f"drlctl on {_join_names(names)}: {version or 'unknown version'}"
+        for version, names in runners.items()
+    ]
 
 
 def _join_names(names: Sequence[str]) -> str:
-    return ", ".join(map(summarise_names, group_names(names)) if len(names) > 2 * FEW_DEVICES else names)
+    return ", ".join(
+        map(summarise_names, group_names(names)) if len(names) > 2 * FEW_DEVICES else names
+    )
 
 
 def _tabulate_nodes(status: SystemStatus) -> Grid:
-    """A table of each node's queue, memory and requests, followed by the tiers that only a downstream node reports."""
+    """A table of each node's queue, memory and requests, followed by the tiers that only a
+    downstream node reports.
+    """
     nodes = status.nodes
     devices = [name for name, node in nodes.items() if node.tier == "device"]
     groups = group_names(devices) if len(devices) > FEW_DEVICES else [[name] for name in devices]
     groups += [[name] for name in nodes if name not in devices]
-    rows = [_format_group_row(summarise_names(names), [nodes[name] for name in names]) for names in groups]
-    rows += [_format_node_row(tier, seen, None, False) for tier, seen in _find_unasked(status).items()]
-    silent = {name: report for name, report in status.processes.items() if isinstance(report, Silent)}
-    rows += [(name, "REFUSED" if report.is_refused else "DOWN", *["-"] * 5) for name, report in silent.items()]
-    return Grid(header=("node", "state", "queue", "backlog", "memory", "answered", "failed"), rows=tuple(rows))
+    rows = [
+        _format_group_row(summarise_names(names), [nodes[name] for name in names])
+        for names in groups
+    ]
+    rows += [
+        _format_node_row(tier, seen, None, False) for tier, seen in _find_unasked(status).items()
+    ]
+    silent = {
+        name: report for name, report in status.processes.items() if isinstance(report, Silent)
+    }
+    rows += [
+        (name, "REFUSED" if report.is_refused else "DOWN", *["-"] * 5)
+        for name, report in silent.items()
+    ]
+    return Grid(
+        header=("node", "state", "queue", "backlog", "memory", "answered", "failed"),
+        rows=tuple(rows),
+    )
 
 
 def _format_group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, ...]:
@@ -176,36 +248,58 @@ def _format_group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, .
     return _format_node_row(label, busiest, counters, any(node.stopping for node in nodes))
 
 
-def _format_node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
-    failed = sum(number for counter, number in (counters or {}).items() if counter.startswith("failed_") and counter != "failed_late")
+def _format_node_row(
+    name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool
+) -> tuple[str, ...]:
+    failed = sum(
+        number
+        for counter, number in (counters or {}).items()
+        if counter.startswith("failed_") and counter != "failed_late"
+    )
     return (
         name,
         "stopping" if stopping else "up",
         str(telemetry.num_waiting),
         _format_time(telemetry.backlog_s),
         f"{telemetry.memory_bytes / 1e6:.0f} MB",
-        str(counters.get("results", 0) + counters.get("failed_late", 0)) if counters is not None else "-",
+        str(counters.get("results", 0) + counters.get("failed_late", 0))
+        if counters is not None
+        else "-",
         str(failed) if counters is not None else "-",
     )
 
 
 def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
-    """A table of each node's link upwards, and of links that only a downstream node reports.  With `has_map`, uplinks are left out."""
+    """A table of each node's link upwards, and of links that only a downstream node reports.
+
+    With `has_map`, uplinks are left out.
+    """
     asked = {node.tier for node in nodes}
     rows = []
     for node in nodes:
         tiers = TIERS[TIERS.index(node.tier) :]
-        for index, (link, lower, upper) in enumerate(zip(node.links, tiers, tiers[1:], strict=False)):
+        for index, (link, lower, upper) in enumerate(
+            zip(node.links, tiers, tiers[1:], strict=False)
+        ):
             if index and lower in asked:  # that tier reports its link itself
                 break
             if has_map and lower == "device":
                 continue
             home = node.routes[0].edge if node.routes else "edge"
             names = {"edge": home, node.tier: node.name}
-            state = "up" if len(node.telemetry) > index + 1 else "DOWN"  # up: the node has telemetry of the link's upper end
+            # up: the node has telemetry of the link's upper end.
+            state = "up" if len(node.telemetry) > index + 1 else "DOWN"
             rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
             way = f"{link.outstanding_bytes / 1e3:.3g} kB"
-            rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _format_time(link.delay_s), way))
+            rows.append(
+                (
+                    f"{names[lower]} to {names.get(upper, upper)}",
+                    state,
+                    rate,
+                    _format_time(link.delay_s),
+                    way,
+                )
+            )
     return Grid(header=("link", "state", "rate", "delay", "in flight"), rows=tuple(rows))
 
 
@@ -213,9 +307,21 @@ def _describe_replies(devices: Sequence[StatusReport], since: str) -> list[str]:
     """How many requests the devices answered in time, how fast, and why others failed."""
     failed = Counter[str]()
     for device in devices:
-        failed.update({name.removeprefix("failed_"): number for name, number in device.counters.items() if name.startswith("failed_")})
+        failed.update(
+            {
+                name.removeprefix("failed_"): number
+                for name, number in device.counters.items()
+                if name.startswith("failed_")
+            }
+        )
         failed["unanswered"] += device.counters.get("unanswered", 0)
-    numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
+
+    numbers = [
+        sum(column)
+        for column in zip(
+            *(device.latencies.numbers for device in devices if device.latencies), strict=True
+        )
+    ]
     num_failed = failed.total()
     total = num_failed + sum(device.counters.get("results", 0) for device in devices)
     missed = f"{num_failed} missed ({num_failed / total:.1%})" if total else "no data"
@@ -224,13 +330,19 @@ def _describe_replies(devices: Sequence[StatusReport], since: str) -> list[str]:
         reasons = [f"{number} {reason}" for reason, number in failed.most_common() if number > 0]
         lines.append(f"missed: {', '.join(reasons)}")
     if any(numbers):
-        lines.append(f"latency: p50 {_format_quantile(numbers, 0.5)}, p95 {_format_quantile(numbers, 0.95)}")
+        lines.append(
+            f"latency: p50 {_format_quantile(numbers, 0.5)}, p95 {_format_quantile(numbers, 0.95)}"
+        )
     return lines
 
 
 def _format_quantile(numbers: Sequence[int], share: float) -> str:
     """The bound of the histogram's buckets below which this share of the latencies lies."""
-    index = next(index for index, total in enumerate(itertools.accumulate(numbers)) if total >= share * sum(numbers))
+    index = next(
+        index
+        for index, total in enumerate(itertools.accumulate(numbers))
+        if total >= share * sum(numbers)
+    )
     if index < len(LATENCY_BOUNDS_S):
         return f"within {_format_time(LATENCY_BOUNDS_S[index])}"
     return f"not within {_format_time(LATENCY_BOUNDS_S[-1])}"
@@ -246,18 +358,30 @@ def _tabulate_decisions(decisions: Sequence[DecisionCount]) -> Grid:
         kind = (place, one.variant, str(one.exit), one.decided_by)
         total[kind] += one.num_requests
         failed[kind] += one.num_requests if one.status not in ANSWERED else 0
+
     shown = total.most_common(SHOWN_DECISIONS)
-    rows = [(*kind, f"{number / total.total():.1%}", str(failed[kind])) for kind, number in shown if number]
+    rows = [
+        (*kind, f"{number / total.total():.1%}", str(failed[kind]))
+        for kind, number in shown
+        if number
+    ]
     if rest := total.total() - sum(number for _, number in shown):
-        rows.append((f"{len(total) - len(shown)} others", "", "", "", f"{rest / total.total():.1%}", ""))
-    return Grid(header=("computed on", "variant", "exit", "decided by", "share", "failed"), rows=tuple(rows))
+        rows.append(
+            (f"{len(total) - len(shown)} others", "", "", "", f"{rest / total.total():.1%}", "")
+        )
+
+    return Grid(
+        header=("computed on", "variant", "exit", "decided by", "share", "failed"), rows=tuple(rows)
+    )
 
 
 def _tabulate_releases(rollout: RolloutView) -> Grid:
     """The releases of the nodes that report to a controller."""
     rows: list[tuple[str, ...]] = []
     for node in rollout.nodes:
-        others = ", ".join(str(number) for number in node.release.held if number != node.release.present)
+        others = ", ".join(
+            str(number) for number in node.release.held if number != node.release.present
+        )
         rows.append((node.name, node.tier, str(node.release.present or "none"), others or "-"))
     if rest := rollout.num_nodes - len(rows):
         rows.append((f"{rest} others", "", f"{rollout.num_more_behind} behind", ""))
@@ -269,22 +393,35 @@ def _describe_controllers(status: SystemStatus) -> list[str]:
     lines = []
     for name, report in status.controllers.items():
         if report.rollout.present:
-            lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
+            lines.append(
+                f"{name}  release {report.rollout.present} is in use: {report.rollout.label}"
+            )
         if report.num_devices > 1:
             lines.append(f"{name}  follows {report.num_devices} devices")
-        lines.append(f"{name}  reported decisions since its start: {_format_counts(report.decisions) or 'none yet'}")
-        lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"dashboard: {report.page}") if text]
+
+        lines.append(
+            f"{name}  reported decisions since its start:"
+            f" {_format_counts(report.decisions) or 'none yet'}"
+        )
+        lines += [
+            f"{name}  {text}"
+            for text in (report.rollout.news, report.page and f"dashboard: {report.page}")
+            if text
+        ]
+
     if "controller" not in status.processes:
         lines.append("controller  not queried; `decided by` shows who decides")
     return lines
 
 
 def _format_counts(by_reason: dict[str, int]) -> str:
-    """Put counts of decisions into words.  The keys have the form `by/reason`."""
+    """Put counts of decisions into words. The keys have the form `by/reason`."""
     parts = []
     for key, number in by_reason.items():
         by, _, reason = key.partition("/")
-        parts.append(f"{number} by {by}" + ("" if reason == "policy" else f" ({reason.replace('_', ' ')})"))
+        parts.append(
+            f"{number} by {by}" + ("" if reason == "policy" else f" ({reason.replace('_', ' ')})")
+        )
     return ", ".join(parts)
 
 

@@ -1,4 +1,7 @@
-"""The systemd units of a machine.  They start at boot, as the present user, and in a sandbox that follows from the machine's options."""
+"""The systemd units of a machine.
+
+They start at boot, as the present user, and in a sandbox that follows from the machine's options.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,11 @@ VARIABLES = (*SEARCH_PATHS, "DRLCTL_ALLOW", "DRLCTL_LOG", "CUDA_VISIBLE_DEVICES"
 
 
 def format_unit(unit: Unit, user: str) -> str:
-    """The text of a unit file.  Within the home folders, the unit sees only its folder, Python, and the paths in the machine's options."""
+    """The text of a unit file.
+
+    Within the home folders, the unit sees only its folder, Python, and the paths in the machine's
+    options.
+    """
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
@@ -41,13 +48,20 @@ def format_unit(unit: Unit, user: str) -> str:
         *(f"Environment={_quote_words([f'{name}={value}'])}" for name, value in variables.items()),
         f"BindPaths={_quote_words([unit.folder])}",
         f"ReadWritePaths={_quote_words([unit.folder])}",
-        *(f"BindReadOnlyPaths=-{_quote_words([path])}" for path in _list_readable(options) if not path.is_relative_to(unit.folder)),
+        *(
+            f"BindReadOnlyPaths=-{_quote_words([path])}"
+            for path in _list_readable(options)
+            if not path.is_relative_to(unit.folder)
+        ),
         *(f"InaccessiblePaths={_quote_words([f'-{path}'])}" for path in unit.hidden),
     ]
-    if unit.name == "controller":  # a node cannot have this: torch and OpenVINO generate code while they run
+
+    # A node cannot have this: torch and OpenVINO generate code while they run.
+    if unit.name == "controller":
         own.append("MemoryDenyWriteExecute=yes")
     if unit.name == "controller" or not _may_use_accelerator(options):
         own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
+
     template = resources.files(__package__).joinpath("unit.service").read_text(encoding="utf-8")
     return template.format(name=unit.name, own="\n".join(own))
 
@@ -61,11 +75,19 @@ def _list_readable(options: NodeOptions) -> list[Path]:
         options.code_dir or "",
         *list_allowed_names(),
     ]
-    names += [folder for name in SEARCH_PATHS for folder in os.environ.get(name, "").split(os.pathsep)]
-    names += [*(options.data or {}).values(), *(policy.partition(":")[0] for policy in options.allowed_policies or ())]
+    names += [
+        folder for name in SEARCH_PATHS for folder in os.environ.get(name, "").split(os.pathsep)
+    ]
+    names += [
+        *(options.data or {}).values(),
+        *(policy.partition(":")[0] for policy in options.allowed_policies or ()),
+    ]
     if options.backend is not None:
         names += [options.backend.token_file, options.backend.ca_file]
-    paths = {path for name in names if os.path.isabs(name) for path in (Path(name), Path(name).resolve())}
+
+    paths = {
+        path for name in names if os.path.isabs(name) for path in (Path(name), Path(name).resolve())
+    }
     return sorted(path for path in paths if any(map(path.is_relative_to, HIDDEN_FOLDERS)))
 
 
@@ -75,14 +97,26 @@ def _may_use_accelerator(options: NodeOptions) -> bool:
         return True
     if options.providers:
         return options.providers != ("cpu",)
-    return not {"CPUExecutionProvider", "AzureExecutionProvider"}.issuperset(onnxruntime.get_available_providers())
+    return not {"CPUExecutionProvider", "AzureExecutionProvider"}.issuperset(
+        onnxruntime.get_available_providers()
+    )
 
 
 def install(units: Sequence[Unit], *, starts: bool = True) -> None:
-    """Install and enable the units, with sudo if needed.  With `starts`, also start them and wait until they run.  Raises SystemFailure."""
+    """Install and enable the units, with sudo if needed.
+
+    With `starts`, also start them and wait until they run. Raises SystemFailure.
+    """
     for unit in units:
-        _run_as_root("install", "--mode=644", "/dev/stdin", str(UNIT_DIR / unit.file_name), text=format_unit(unit, getpass.getuser()))
+        _run_as_root(
+            "install",
+            "--mode=644",
+            "/dev/stdin",
+            str(UNIT_DIR / unit.file_name),
+            text=format_unit(unit, getpass.getuser()),
+        )
         _run_as_root("systemctl", "enable", "--quiet", unit.file_name)
+
     if starts:
         _run_as_root("systemctl", "daemon-reload")
         for unit in units:
@@ -90,14 +124,22 @@ def install(units: Sequence[Unit], *, starts: bool = True) -> None:
 
 
 def _restart(name: str) -> None:
-    """Restart a unit.  If it does not start, show its log, which has the reason."""
+    """Restart a unit. If it does not start, show its log, which has the reason."""
     began_s = time.time()
     try:
         _run_as_root("systemctl", "restart", "--quiet", name)
     except SystemFailure as exc:
-        _run_as_root("journalctl", "--no-pager", "--output=cat", "--lines=20", f"--since=@{began_s:.3f}", f"--unit={name}")
+        _run_as_root(
+            "journalctl",
+            "--no-pager",
+            "--output=cat",
+            "--lines=20",
+            f"--since=@{began_s:.3f}",
+            f"--unit={name}",
+        )
         raise SystemFailure(
-            f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo systemctl disable --now {name}`"
+            f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo"
+            f" systemctl disable --now {name}`"
         ) from exc
 
 
@@ -110,6 +152,9 @@ def _run_as_root(*command: str, text: str = "") -> None:
 
 
 def _quote_words(words: Sequence[object]) -> str:
-    """Quote words for a unit file.  Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers"."""
+    """Quote words for a unit file.
+
+    Source: systemd.syntax(7), "Quoting", and systemd.unit(5), "Specifiers".
+    """
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "\n": "\\n"})
     return " ".join(f'"{str(word).translate(escapes)}"' for word in words)

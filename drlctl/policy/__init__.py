@@ -1,1 +1,3 @@
-"""The policies that decide on a device: bundles, rules, classes and agents, with drift and the fallback."""
+"""The policies that decide on a device: bundles, rules, classes and agents, with drift and the
+fallback.
+"""

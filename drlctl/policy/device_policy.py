@@ -1,16 +1,21 @@
-"""The policies on a device, one for each model.  `PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
+"""The policies on a device, one for each model.
 
-A bundle is a trained network with the cost model of its candidate decisions, the action set.  A named policy is a rule, class or agent that
-decides in place of that network.  Drift means that the measured times or loads are far from those that the policy expects.
+`PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
 
-    a bundle's network            decides in the node's process; during drift the fallback decides in its place
+A bundle is a trained network with the cost model of its candidate decisions, the action set. A
+named policy is a rule, class or agent that decides in place of that network. Drift means that the
+measured times or loads are far from those that the policy expects.
+
+    a bundle's network            decides in the node's process; during drift the fallback decides
+                                  in its place
     a named rule                  decides in the node's process, also during drift
     a class or agent (named policies)   decides in a process of its own, also during drift
 
 The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
-The fallback is a DriftWatch.  It compares the device's reports with the cost model, and decides by the queue price when it is called.
-The queue price is a rule that minimises a request's predicted cost plus a price for delaying later requests.
-An `Allowance` says which lossy choices the owner permits.  These are variants, exits and codecs that can change a response.
+The fallback is a DriftWatch. It compares the device's reports with the cost model, and decides by
+the queue price when it is called. The queue price is a rule that minimises a request's predicted
+cost plus a price for delaying later requests. An `Allowance` says which lossy choices the owner
+permits. These are variants, exits and codecs that can change a response.
 """
 
 from __future__ import annotations
@@ -47,16 +52,27 @@ from drlctl.runtime.node.config import NodeConfig
 log = logging.getLogger(__name__)
 
 NUM_RECENT, MAX_FAILED = 50, 4
-"""The device reports a policy that has failed for more than MAX_FAILED of its last NUM_RECENT requests."""
+"""The device reports a policy that has failed for more than MAX_FAILED of its last NUM_RECENT
+requests.
+"""
 
 
 class RunningPolicy:
-    """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/core/policy.py)."""
+    """The policy of one model, with its fallback.
+
+    It implements DevicePolicy (runtime/core/policy.py).
+    """
 
     def __init__(
-        self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, named_policy: NamedPolicy | NamedPolicyProcess | None = None
+        self,
+        policy: ModelPolicy,
+        max_drift: float = MAX_DRIFT,
+        named_policy: NamedPolicy | NamedPolicyProcess | None = None,
     ) -> None:
-        """`named_policy`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
+        """`named_policy`: None if the bundle's network chooses.
+
+        Raises InvalidProfile if every decision uses the edge.
+        """
         self.digest = policy.digest
         self.decisions = policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
@@ -79,8 +95,12 @@ class RunningPolicy:
             return errors[-1]
         return ""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
-        """Choose only what `allowance` permits.  A class or agent keeps its action set; the fallback replaces forbidden choices.
+    def keep_to(
+        self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()
+    ) -> None:
+        """Choose only what `allowance` permits.
+
+        A class or agent keeps its action set; the fallback replaces forbidden choices.
 
         The network and the fallback also assume `rates`. A named policy keeps those of the build.
         """
@@ -90,30 +110,50 @@ class RunningPolicy:
 
     def _follow_allowance(self, manifest: Manifest, allowance: Allowance) -> None:
         self._allowance = allowance
-        errors = zip(self._policy.cost_model.decisions, self._policy.cost_model.mean("expected_error"), strict=True)
-        self._degraded = {each: error for each, error in errors if allowance.classify(manifest, each) == LossLevel.DEGRADED}
-        with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
+        errors = zip(
+            self._policy.cost_model.decisions,
+            self._policy.cost_model.mean("expected_error"),
+            strict=True,
+        )
+        self._degraded = {
+            each: error
+            for each, error in errors
+            if allowance.classify(manifest, each) == LossLevel.DEGRADED
+        }
+
+        # The policy needs a choice that is no longer allowed, so the device replaces its decisions.
+        with suppress(InvalidInput):
             action_set = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
             present = self.fallback.given
-            if (action_set.decisions, action_set.loss_levels) != (present.decisions, present.loss_levels):
+            if (action_set.decisions, action_set.loss_levels) != (
+                present.decisions,
+                present.loss_levels,
+            ):
                 self.fallback = DriftWatch(action_set, self._max_drift)
                 if isinstance(self._named_policy, NamedPolicy):
-                    self._named_policy = NamedPolicy(self._policy.policy_spec, *_list_for_named_policy(self._policy, manifest, allowance))
+                    self._named_policy = NamedPolicy(
+                        self._policy.policy_spec,
+                        *_list_for_named_policy(self._policy, manifest, allowance),
+                    )
 
     def decide(self, observation: Observation) -> OwnDecision:
-        """Decide one request.  Raises nothing."""
+        """Decide one request. Raises nothing."""
         started_s = time.perf_counter()
         decision = None
         try:
             decision, reason = self._choose(observation)
-        except Exception as exc:  # noqa: BLE001  # whatever a policy raises, the request gets the fallback
+        # Whatever a policy raises, the request gets the fallback.
+        except Exception as exc:  # noqa: BLE001
             reason = self._count_error(exc)
         else:
             self._errors.append("")
         return OwnDecision(decision, reason, time.perf_counter() - started_s)
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Check a report for drift.  The policy gets new speeds now, so that the next request need not wait for them."""
+        """Check a report for drift.
+
+        The policy gets new speeds now, so that the next request need not wait for them.
+        """
         speeds = self.fallback.speeds
         self.fallback.read(report, at_s)
         if self.fallback.speeds != speeds:
@@ -137,12 +177,19 @@ class RunningPolicy:
             decision = self._named_policy.decide(observation, watch.speeds)
             error = self._degraded.get(decision.to_candidate())
             if error is not None and error > self._find_max_error(observation):
-                raise InvalidDecision(f"{decision.label()} degrades this request further than graceful degradation allows")
+                raise InvalidDecision(
+                    f"{decision.label()} degrades this request further than graceful degradation"
+                    " allows"
+                )
             return decision, "policy"
+
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
-        if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
+        # The fallback decides no tau.
+        if watch.beyond and not (observation.job is not None and observation.job.tau_due):
             return watch(observation), "drift"
-        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds, rates or allowed decisions have changed
+
+        # The speeds, rates or allowed decisions have changed.
+        if self._network.bundle.manifest.cost_model is not watch.cost_model:
             self._refit_network()
         return self._network.decide(observation), "policy"
 
@@ -150,11 +197,15 @@ class RunningPolicy:
         """The largest error of a degraded decision in the action mask; negative if it has none."""
         rule = self.fallback.rule
         (allowed,) = rule.predictor.find_allowed(RawState.from_observation(observation))
-        return max(self._degraded.get(each, -1.0) for each in itertools.compress(rule.decisions, allowed))
+        return max(
+            self._degraded.get(each, -1.0) for each in itertools.compress(rule.decisions, allowed)
+        )
 
     def _refit_network(self) -> None:
         cost_model = self.fallback.cost_model
-        known = (each for each in self._recent_networks if each.bundle.manifest.cost_model is cost_model)
+        known = (
+            each for each in self._recent_networks if each.bundle.manifest.cost_model is cost_model
+        )
         network = next(known, None)
         if network is None:
             network = BundlePolicy(self._network.bundle.replace_cost_model(cost_model))
@@ -174,7 +225,10 @@ class RunningPolicy:
 
 
 class PolicyLoader:
-    """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/core/policy.py)."""
+    """Makes the policies of a device's releases ready.
+
+    It implements PolicyStore (runtime/core/policy.py).
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -189,7 +243,10 @@ class PolicyLoader:
         allowance: Allowance = DEFAULT_ALLOWANCE,
         measured_power: ComputePower | None = None,
     ) -> RunningPolicy:
-        """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
+        """Make a released policy ready.
+
+        One that runs already keeps its state. Raises DrlctlError.
+        """
         key = (policy_spec, *files, manifest.version, max_drift, allowance)
         policy = open_policy(policy_spec, files)
         if measured_power is not None:
@@ -198,33 +255,53 @@ class PolicyLoader:
         self._running[key] = running
         return running
 
-    def _start(self, policy: ModelPolicy, manifest: Manifest, max_drift: float, allowance: Allowance) -> RunningPolicy:
+    def _start(
+        self, policy: ModelPolicy, manifest: Manifest, max_drift: float, allowance: Allowance
+    ) -> RunningPolicy:
         if policy.cost_model.model != manifest.model:
-            raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
+            raise InvalidBundle(
+                f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}"
+            )
+
         policy.bundle.check_built(manifest)
         if policy.warning:
             log.warning("%s", policy.warning)
+
         all_decisions, action_set = _list_for_named_policy(policy, manifest, allowance)
         named_policy: NamedPolicy | NamedPolicyProcess | None = None
         if find_heuristic(policy.policy_spec):
             named_policy = NamedPolicy(policy.policy_spec, all_decisions, action_set)
         elif policy.policy_spec:
             target = find_allowed(policy.policy_spec, self._config.allowed_policies)
-            named_policy = NamedPolicyProcess(target, all_decisions, action_set, self._config.topology.decision_budget_s)
+            named_policy = NamedPolicyProcess(
+                target, all_decisions, action_set, self._config.topology.decision_budget_s
+            )
+
         running = RunningPolicy(policy, max_drift, named_policy)
         running.keep_to(manifest, allowance)
         return running
 
 
-def _list_for_named_policy(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
+def _list_for_named_policy(
+    policy: ModelPolicy, manifest: Manifest, allowance: Allowance
+) -> tuple[CostModel, CostModel]:
     """The cost models of all allowed decisions, and of those in the action set."""
-    return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
+    return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(
+        policy.bundle.manifest.cost_model, manifest, allowance
+    )
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
-    """The cost model with only the allowed decisions.  A network scores each candidate, so it can choose among those that remain."""
+    """The cost model with only the allowed decisions.
+
+    A network scores each candidate, so it can choose among those that remain.
+    """
     levels = tuple(allowance.classify(manifest, decision) for decision in cost_model.decisions)
     if not any(levels):
         return cost_model
-    allowed = [decision for decision, level in zip(cost_model.decisions, levels, strict=True) if level < LossLevel.FORBIDDEN]
+    allowed = [
+        decision
+        for decision, level in zip(cost_model.decisions, levels, strict=True)
+        if level < LossLevel.FORBIDDEN
+    ]
     return replace(cost_model, loss_levels=levels).restrict(allowed)

@@ -1,7 +1,9 @@
-"""Gives a fallback to a device without a release, such as in a live comparison.  The fallback is the queue price on a cost model.
+"""Gives a fallback to a device without a release, such as in a live comparison.
 
-The launching process writes the cost model with `stage_cost_model`, and starts its nodes with NODE_ENTRY.  The device then reads the
-file with `load_fallback`.
+The fallback is the queue price on a cost model.
+
+The launching process writes the cost model with `stage_cost_model`, and starts its nodes with
+NODE_ENTRY. The device then reads the file with `load_fallback`.
 """
 
 from __future__ import annotations
@@ -32,10 +34,13 @@ def stage_cost_model(cost_model: CostModel) -> Iterator[Path]:
 def load_fallback(path: Path, model: str) -> DriftWatch:
     """The queue price on the cost model in a file.
 
-    Raises InvalidProfile for a damaged file, a cost model of another model than `model`, or one in which
-    every decision uses the edge.
+    Raises InvalidProfile for a damaged file, a cost model of another model than `model`, or one in
+    which every decision uses the edge.
     """
     cost_model = read_json(path, CostModel, "a cost model", error=InvalidProfile)
     if cost_model.model != model:
-        raise InvalidProfile(f"{path} is a cost model of {cost_model.model!r}, but the device's first model is {model!r}")
+        raise InvalidProfile(
+            f"{path} is a cost model of {cost_model.model!r}, but the device's first model is"
+            f" {model!r}"
+        )
     return DriftWatch(cost_model)

@@ -1,8 +1,11 @@
-"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a named policy never travels.
+"""The policy of one model, as a release carries it.
 
-A release brings models and their policies to the nodes of a site.  A bundle is a trained network with the cost model of its candidate
-decisions, the action set.  A named policy is a rule, class or agent that decides in place of that network, and a release has only its name.
-`pack_policy` turns a policy into files for a release, and `open_policy` reads them back.
+It is only data: the code or the pickle of a named policy never travels.
+
+A release brings models and their policies to the nodes of a site. A bundle is a trained network
+with the cost model of its candidate decisions, the action set. A named policy is a rule, class or
+agent that decides in place of that network, and a release has only its name. `pack_policy` turns a
+policy into files for a release, and `open_policy` reads them back.
 
 An upgrade rewrites no release. If this version cannot run a released network, each process puts the
 pretrained one in its place when it opens the policy. So older machines can keep the same release.
@@ -19,24 +22,41 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
-from drlctl.agents.learned.bundle import Bundle, BundleFiles, OutdatedBundle, find_outdated, open_bundle, pack_bundle
+from drlctl.agents.learned.bundle import (
+    Bundle,
+    BundleFiles,
+    OutdatedBundle,
+    find_outdated,
+    open_bundle,
+    pack_bundle,
+)
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
 PRETRAINED = "pretrained"
 REFUSAL = "the own policy"
-"""The start of the error of a device that may not or cannot run a named policy.  Waiting does not help then."""
+"""The start of the error of a device that may not or cannot run a named policy.
+
+Waiting does not help then.
+"""
 
 
 class ModelPolicy(NamedTuple):
-    """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's network."""
+    """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's
+    network.
+    """
 
     bundle: Bundle
     """Its cost model is the action set, with which the fallback decides too."""
     policy_spec: str = ""
-    """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py); empty if the bundle's network chooses."""
+    """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py).
+
+    It is empty if the bundle's network chooses.
+    """
     all_decisions: CostModel | None = None
-    """With a named policy: the cost model of all allowed decisions, because it may choose outside of the action set."""
+    """With a named policy: the cost model of all allowed decisions, because it may choose outside
+    of the action set.
+    """
     is_substitute: bool = False
     """Whether the pretrained network stands in for one that an older drlctl has trained."""
 
@@ -59,18 +79,26 @@ class ModelPolicy(NamedTuple):
     @property
     def name(self) -> str:
         """Its name on the dashboard."""
-        return self.policy_spec or ("trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED)
+        return self.policy_spec or (
+            "trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED
+        )
 
     @property
     def digest(self) -> str:
-        """A hash that identifies a packed policy.  Without a named policy, it is the digest of the bundle."""
+        """A hash that identifies a packed policy.
+
+        Without a named policy, it is the digest of the bundle.
+        """
         digest = self.bundle.manifest.digest
         if not self.policy_spec:
             return digest
         return hashlib.sha256(f"{digest} {self.policy_spec}".encode()).hexdigest()
 
     def change_costs(self, **fields: object) -> ModelPolicy:
-        """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
+        """The same policy with other values in these fields of its cost models.
+
+        It keeps its digest until it is packed again.
+        """
         bundle = self.bundle.replace_cost_model(replace(self.bundle.manifest.cost_model, **fields))
         all_decisions = self.all_decisions and replace(self.all_decisions, **fields)
         return self._replace(bundle=bundle, all_decisions=all_decisions)
@@ -87,7 +115,7 @@ def pack_policy(policy: ModelPolicy) -> tuple[str, list[bytes]]:
 
 
 def open_policy(policy_spec: str, files: Sequence[bytes]) -> ModelPolicy:
-    """Verify the files that `pack_policy` has made.  Raises InvalidBundle and InvalidProfile."""
+    """Verify the files that `pack_policy` has made. Raises InvalidBundle and InvalidProfile."""
     num_of_bundle = len(BundleFiles._fields)
     num_expected = num_of_bundle + bool(policy_spec)
     if len(files) != num_expected:

@@ -1,12 +1,16 @@
-"""Makes the policies of releases from the pretrained policy, the pretrained agent for models and machines that nobody has profiled.
+"""Makes the policies of releases from the pretrained policy, the pretrained agent for models and
+machines that nobody has profiled.
 
-`publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_site_config` to adapt
-a released policy to a new configuration or version, and `follow_prices` to give a supplied policy the site's weights.
-The pretrained policy's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+`publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy. It calls
+`follow_site_config` to adapt a released policy to a new configuration or version, and
+`follow_prices` to give a supplied policy the site's weights. The pretrained policy's bundle has the
+model's reference times. Each device fits them to the speeds that the nodes report
+(envs/cost/speeds.py).
 
-A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
-candidate decisions, the action set.  So this module trains nothing: it combines the shipped weights with an action set for the model.
-A named policy is a rule, class or agent that decides in place of the network.
+A reference profile has those times, which the host that built the model has measured. A bundle is a
+network with the cost model of its candidate decisions, the action set. So this module trains
+nothing: it combines the shipped weights with an action set for the model. A named policy is a rule,
+class or agent that decides in place of the network.
 """
 
 from __future__ import annotations
@@ -26,7 +30,13 @@ from drlctl.envs.cost.action_set import build_general_action_set
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, IMAGE_CODECS, find_techniques
+from drlctl.runtime.artifacts.losses import (
+    ALL_TECHNIQUES,
+    CONFIDENT_EXITS,
+    EXITS,
+    IMAGE_CODECS,
+    find_techniques,
+)
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
@@ -36,15 +46,27 @@ log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
-LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "load_factors", "link_ranges", "shortest_gap_s")
-"""The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
+LEARNED_FIELDS = (
+    "job",
+    "queue_factors",
+    "fleet_factors",
+    "load_factors",
+    "link_ranges",
+    "shortest_gap_s",
+)
+"""The fields of a cost model that a training has tuned, or that say what its networks were trained
+on.
+"""
 
 
 def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = "") -> Profile:
-    """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
+    """The reference profile of a built model, with the codecs that the scenario names or allows.
+
+    Raises UnknownModel.
 
     If the scenario names no codecs for images, the profile has those that a model's build measures.
-    For a `policy_spec` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
+    For a `policy_spec` that is a class or an agent, it also has the default ones of the Gymnasium
+    environments, which may be among its actions.
     """
     codecs = scenario.techniques.image_codecs
     if codecs == NO_TECHNIQUES.image_codecs:
@@ -52,47 +74,77 @@ def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = ""
         if policy_spec and not find_heuristic(policy_spec):
             codecs += NO_TECHNIQUES.image_codecs
     named = filter(is_for_images, scenario.lossy.named)
-    return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))
+    return build_reference_profile(
+        model_dir, sorted({*codecs, *scenario.techniques.codecs, *named})
+    )
 
 
-def pack_pretrained_bundle(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
+def pack_pretrained_bundle(
+    profile: Profile, scenario: Scenario | None = None, created_at: str = ""
+) -> Bundle:
     """The pretrained policy with a reference profile (runtime/profiling/reference.py), packed.
 
-    From the scenario it takes the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
-    Links and load never count as drift for it.  `created_at` is stored in its Provenance.
+    From the scenario it takes the objective, the deadline, the energy model, the limits for privacy
+    and losses, and the profile's codecs. Links and load never count as drift for it. `created_at`
+    is stored in its Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)
     cost_model = build_general_action_set(build_all_decisions(profile, chosen))
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
-    provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
+    provenance = Provenance(
+        scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at
+    )
     return pack_bundle(build_pretrained_bundle(cost_model, provenance))
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, policy_spec: str = "") -> ModelPolicy:
-    """The pretrained policy for a reference profile, or a named policy with the pretrained policy's action set and all allowed decisions."""
+    """The pretrained policy for a reference profile, or a named policy with the pretrained policy's
+    action set and all allowed decisions.
+    """
     bundle = pack_pretrained_bundle(profile, scenario)
     if not policy_spec:
         return ModelPolicy(bundle)
     return ModelPolicy(bundle, policy_spec, build_all_decisions(profile, scenario))
 
 
-def follow_site_config(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
-    """Adapt a policy to another scenario, or to the reference profile of another version.  `tell` gets a line if the policy was trained.
+def follow_site_config(
+    policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]
+) -> ModelPolicy:
+    """Adapt a policy to another scenario, or to the reference profile of another version.
 
-    Trained networks stay.  They score each candidate by its predicted costs, so they fit any action set.
+    `tell` gets a line if the policy was trained.
+
+    Trained networks stay. They score each candidate by its predicted costs, so they fit any action
+    set.
     """
     general = make_general_policy(profile, scenario, policy.policy_spec)
     trained = policy.bundle.manifest
     if policy.is_substitute:
-        tell(f"warning: the pretrained policy replaces the one that an older drlctl has trained for {profile.model}")
-    if not trained.provenance.timesteps:  # nobody has trained it for this model, so there is nothing to keep
+        tell(
+            "warning: the pretrained policy replaces the one that an older drlctl has trained for"
+            f" {profile.model}"
+        )
+
+    # Nobody has trained it for this model, so there is nothing to keep.
+    if not trained.provenance.timesteps:
         return general
-    tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
+
+    tell(
+        f"the trained policy for {profile.model} follows this change; `drlctl train --site` may"
+        " find a better one now"
+    )
     fresh = general.bundle.manifest
     manifest = replace(
-        trained, cost_model=keep_learned(trained.cost_model, fresh.cost_model), action_set_digest=fresh.action_set_digest, scores={}
+        trained,
+        cost_model=keep_learned(trained.cost_model, fresh.cost_model),
+        action_set_digest=fresh.action_set_digest,
+        scores={},
     )
-    return follow_prices(general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)), scenario, tell)
+    return follow_prices(
+        general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)),
+        scenario,
+        tell,
+    )
 
 
 def keep_learned(trained: CostModel, fresh: CostModel) -> CostModel:
@@ -100,8 +152,13 @@ def keep_learned(trained: CostModel, fresh: CostModel) -> CostModel:
     return replace(fresh, **{name: getattr(trained, name) for name in LEARNED_FIELDS})
 
 
-def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
-    """A policy with the scenario's weights, powers and factors.  `tell` gets a line if it had others."""
+def follow_prices(
+    policy: ModelPolicy, scenario: Scenario, tell: Callable[[str], None]
+) -> ModelPolicy:
+    """A policy with the scenario's weights, powers and factors.
+
+    `tell` gets a line if it had others.
+    """
     own = policy.cost_model
     priced = policy.change_costs(
         objective=scenario.objective,
@@ -113,26 +170,38 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
     )
     if priced.cost_model == own:
         return policy
-    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's configuration")
+
+    tell(
+        f"the policy for {own.model} was made for other weights or powers, and now decides with"
+        " those of the site's configuration"
+    )
     return priced
 
 
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, restrict_to_profile(scenario, profile))
-    every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
+    # Without ranges of a training, no link or load counts as drift.
+    every = replace(built, link_ranges=(), shortest_gap_s=0.0)
+
     # A decision is useful unless its responses are always wrong.
     errors = zip(every.decisions, every.mean("expected_error"), strict=True)
     useful = [decision for decision, error in errors if error < 1]
     _warn_of_unused_settings(profile, scenario, useful)
     if every.escalations and min(every.exit_path_share[path] for path in every.escalations) == 1:
-        log.warning("every cascade of %s would always escalate; add it again with more examples, or lower lossy.agreement", profile.model)
+        log.warning(
+            "every cascade of %s would always escalate; add it again with more examples, or lower"
+            " lossy.agreement",
+            profile.model,
+        )
     if useful:
         return every.restrict(useful)
     return every
 
 
-def _warn_of_unused_settings(profile: Profile, scenario: Scenario, useful: Sequence[Decision]) -> None:
+def _warn_of_unused_settings(
+    profile: Profile, scenario: Scenario, useful: Sequence[Decision]
+) -> None:
     lossy = scenario.lossy
     model = profile.model
     used = {name for decision in useful for name in find_techniques(profile, decision)}
@@ -140,23 +209,40 @@ def _warn_of_unused_settings(profile: Profile, scenario: Scenario, useful: Seque
         used.add(CONFIDENT_EXITS)
 
     if lossy.under_pressure and not used:
-        log.warning("graceful degradation has no effect on %s, which has no measured variant; add it again with --unlabelled", model)
+        log.warning(
+            "graceful degradation has no effect on %s, which has no measured variant; add it"
+            " again with --unlabelled",
+            model,
+        )
     for name in dict.fromkeys(lossy.named):
         if name != ALL_TECHNIQUES and name not in used:
-            log.warning("[lossy] has %r, but the policy for %s cannot use that technique", name, model)
+            log.warning(
+                "[lossy] has %r, but the policy for %s cannot use that technique", name, model
+            )
     if lossy.agreement and not any(decision.first for decision in useful):
-        log.warning("lossy.agreement gives %s no cascade; that needs a classifier that this version has added with examples", model)
+        log.warning(
+            "lossy.agreement gives %s no cascade; that needs a classifier that this version has"
+            " added with examples",
+            model,
+        )
 
     techniques = scenario.techniques
     named = set(techniques.codecs)
     if set(techniques.image_codecs) not in (set(NO_TECHNIQUES.image_codecs), set(IMAGE_CODECS)):
         named.update(techniques.image_codecs)
     if unused := named - {decision.codec for decision in useful}:
-        log.warning("codecs has %s, which the policy for %s cannot use within [lossy] and the privacy limit", min(unused), model)
+        log.warning(
+            "codecs has %s, which the policy for %s cannot use within [lossy] and the privacy"
+            " limit",
+            min(unused),
+            model,
+        )
 
 
 def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
-    """The scenario with the model of a reference profile, and the codecs and confidence-based exits that this profile has measured."""
+    """The scenario with the model of a reference profile, and the codecs and confidence-based exits
+    that this profile has measured.
+    """
     full = profile.variants[profile.full_variant]
     lossy = scenario.lossy
 
@@ -167,6 +253,9 @@ def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
 
     under_pressure = lossy.under_pressure and complete(lossy.under_pressure)
     if lossy.always and not complete(lossy.always):
-        under_pressure = under_pressure or ()  # two unset lists would allow a built-in model everything
+        # Two unset lists would allow a built-in model everything.
+        under_pressure = under_pressure or ()
     lossy = replace(lossy, always=complete(lossy.always), under_pressure=under_pressure)
-    return replace(scenario.replace_model(profile.model), codecs=tuple(full.codecs), lossy=lossy, job=None)
+    return replace(
+        scenario.replace_model(profile.model), codecs=tuple(full.codecs), lossy=lossy, job=None
+    )

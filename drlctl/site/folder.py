@@ -10,8 +10,8 @@ jobs/           the rounds of each model's last training job
 node/           the node beside the controller, as the folder of any other machine
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 
-A file NAME.spare is a second copy of NAME.json.
-Commands on the controller's host write into the site's folder, and a running controller notices their changes.
+A file NAME.spare is a second copy of NAME.json. Commands on the controller's host write into the
+site's folder, and a running controller notices their changes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ LEAST_FREE_BYTES = 16 << 20
 
 
 def get_lasting_site_dir() -> Path:
-    """The default folder of `drlctl init` and `serve`: $DRLCTL_SITE, else `site` beside the folder of the user's models."""
+    """The default folder of `drlctl init` and `serve`: $DRLCTL_SITE, else `site` beside the folder
+    of the user's models.
+    """
     return Path(os.environ.get("DRLCTL_SITE") or get_models_dir().with_name("site"))
 
 
@@ -42,7 +44,9 @@ def get_temporary_site_dir() -> Path:
 
 
 def find_site_dir() -> Path:
-    """The site that commands use by default: the lasting one, unless only the temporary site of `drlctl up` is running."""
+    """The site that commands use by default: the lasting one, unless only the temporary site of
+    `drlctl up` is running.
+    """
     if is_occupied(get_temporary_site_dir().parent) and not is_served(get_lasting_site_dir()):
         return get_temporary_site_dir()
     return get_lasting_site_dir()
@@ -55,7 +59,9 @@ def get_measured_dir(site: Path) -> Path:
 
 @contextlib.contextmanager
 def occupy(folder: Path, refusal: str) -> Iterator[None]:
-    """Lock a folder for this process, until the block or the process ends.  Raises InvalidConfig with `refusal` if another has the lock.
+    """Lock a folder for this process, until the block or the process ends.
+
+    Raises InvalidConfig with `refusal` if another has the lock.
 
     The lock is on the folder itself, so it needs no writable disk.
     """
@@ -98,13 +104,19 @@ def _lock_folder(folder: Path, kind: int) -> Iterator[None]:
 
 
 def describe_disk(folder: Path, error: str) -> str:
-    """A sentence about the fault of a folder's disk; empty if it has none.  `error`: the error of the last attempt to write."""
+    """A sentence about the fault of a folder's disk; empty if it has none.
+
+    `error`: the error of the last attempt to write.
+    """
     with contextlib.suppress(OSError):
         if not os.access(folder, os.W_OK):
             error = "it is read-only or missing"
         elif shutil.disk_usage(folder).free < LEAST_FREE_BYTES:
             error = "the disk is full"
-    return error and f"cannot save changes in {folder}, and loses them at its next start: {error}; make room, or replace the disk"
+    return error and (
+        f"cannot save changes in {folder}, and loses them at its next start: {error}; make"
+        " room, or replace the disk"
+    )
 
 
 def is_served(site: Path) -> bool:

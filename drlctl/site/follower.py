@@ -1,8 +1,11 @@
 """The membership of a machine whose node runs, and the thread that follows it.
 
-`run_machine` (operate/joined_node.py) starts a Follower beside the node.  Its thread keeps a connection to the controller, and repeats:
-    1. answer calls, and take new ones: with a call, a command on the controller's host asks a device to play an episode, or for its status
-    2. put a new membership into effect, which changes the keys that the node trusts and its upstream servers
+`run_machine` (operate/joined_node.py) starts a Follower beside the node. Its thread keeps a
+connection to the controller, and repeats:
+    1. answer calls, and take new ones: with a call, a command on the controller's host asks a
+       device to play an episode, or for its status
+    2. put a new membership into effect, which changes the keys that the node trusts and its
+       upstream servers
     3. if the controller is lost, look for it at its other hosts
     4. save what has changed in machine.json
 """
@@ -25,11 +28,27 @@ from drlctl.runtime.keys.keyring import hold_allowed
 from drlctl.runtime.messages import Membership, MembershipQuery, Place
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker, is_wildcard, parse_host, parse_port
+from drlctl.runtime.transport.sockets import (
+    Context,
+    Dealer,
+    Poller,
+    Waker,
+    is_wildcard,
+    parse_host,
+    parse_port,
+)
 from drlctl.site.calls import CallAnswerer
 from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
-from drlctl.site.machine import GLANCE_S, RESPONSE_S, Machine, NodeOptions, exchange, read_machine, save_machine
+from drlctl.site.machine import (
+    GLANCE_S,
+    RESPONSE_S,
+    Machine,
+    NodeOptions,
+    exchange,
+    read_machine,
+    save_machine,
+)
 from drlctl.site.members import has_members
 from drlctl.site.tokens import MAX_HOSTS
 
@@ -40,7 +59,10 @@ LONGEST_PAUSE_S = 60.0
 
 
 class RunningMember:
-    """The state of a machine in memory.  A change takes effect at once, and is saved when the disk allows that."""
+    """The state of a machine in memory.
+
+    A change takes effect at once, and is saved when the disk allows that.
+    """
 
     def __init__(self, folder: Path, machine: Machine) -> None:
         self.folder = folder
@@ -54,11 +76,14 @@ class RunningMember:
     def condition(self) -> Condition:
         """The machine's membership number and faults, which its node reports."""
         refused = self.refusal and f"is refused by its controller: {self.refusal}"
-        return Condition(membership=self.machine.membership.number, faults={"disk": self.disk_fault, "membership": refused})
+        return Condition(
+            membership=self.machine.membership.number,
+            faults={"disk": self.disk_fault, "membership": refused},
+        )
 
     @property
     def is_dismissed(self) -> bool:
-        """Whether the machine is ephemeral and refused.  It then exits, so that it is replaced."""
+        """Whether the machine is ephemeral and refused. It then exits, so that it is replaced."""
         return self.machine.membership.is_ephemeral and bool(self.refusal)
 
     def follow(self, membership: Membership) -> None:
@@ -69,8 +94,9 @@ class RunningMember:
     def leave(self, reason: str) -> None:
         """Record the machine's removal, and make the number of its membership odd.
 
-        A controller gives only even numbers.  So one that is restored from a backup before the removal sees the machine as ahead.
-        An ephemeral machine keeps its number, because a refusal to return need not be final.
+        A controller gives only even numbers. So one that is restored from a backup before the
+        removal sees the machine as ahead. An ephemeral machine keeps its number, because a refusal
+        to return need not be final.
         """
         membership = self.machine.membership
         if not membership.is_ephemeral:
@@ -80,12 +106,17 @@ class RunningMember:
 
     def move(self, host: str) -> None:
         """Record that the controller now answers at another host."""
-        earlier = tuple(dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts]))[:MAX_HOSTS]
+        earlier = tuple(dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts]))[
+            :MAX_HOSTS
+        ]
         self._use(replace(self.machine, controller_host=host, earlier_hosts=earlier))
         log_state("the controller has another address", {"host": host})
 
     def save(self) -> None:
-        """Write what is unsaved, and look at the disk.  Options that a command has saved for the next start stay."""
+        """Write what is unsaved, and look at the disk.
+
+        Options that a command has saved for the next start stay.
+        """
         error = ""
         try:
             if not self.is_saved:
@@ -93,6 +124,7 @@ class RunningMember:
                 self.is_saved = True
         except OSError as exc:
             error = exc.strerror or str(exc)
+
         fault = describe_disk(self.folder, error)
         if fault and not self.disk_fault:
             log_state("the disk fails", {"reason": fault}, "error")
@@ -104,14 +136,24 @@ class RunningMember:
         return self.machine.options
 
     def _use(self, machine: Machine) -> None:
-        upstreams = {server.key: machine.list_addresses(server) for server in machine.membership.upstreams}
-        hold_allowed(self.folder / "keys", tuple(replace(one, addresses=upstreams.get(one.key, ())) for one in machine.membership.allowed))
+        upstreams = {
+            server.key: machine.list_addresses(server) for server in machine.membership.upstreams
+        }
+        hold_allowed(
+            self.folder / "keys",
+            tuple(
+                replace(one, addresses=upstreams.get(one.key, ()))
+                for one in machine.membership.allowed
+            ),
+        )
         self.machine = machine
         self.is_saved = False
 
 
 class Follower:
-    """Fetches a member's memberships from the controller, and takes calls over the same connection.  Call `close` at the end.
+    """Fetches a member's memberships from the controller, and takes calls over the same connection.
+
+    Call `close` at the end.
 
     `on_saved` is called repeatedly for as long as the member's state is saved on the disk.
     """
@@ -121,8 +163,10 @@ class Follower:
         self._on_saved = on_saved
         self._is_closing = False
         self._dealers: dict[str, Dealer] = {}
-        """Host -> connection to the controller.  There are several only during a search."""
-        self._may_search = not has_members(member.folder.parent)  # the node beside the controller keeps the address of `init`
+        """Host -> connection to the controller. There are several only during a search."""
+
+        # The node beside the controller keeps the address of `init`.
+        self._may_search = not has_members(member.folder.parent)
         self._pause_s = AGAIN_S
         self._search_at_s = time.monotonic() + GLANCE_S
         machine = member.machine
@@ -132,10 +176,13 @@ class Follower:
             stack.callback(self._connect, [])
             self._connect([machine.controller_host])
             self._calls = CallAnswerer(
-                format_node_address(member.folder, machine), machine.options.allowed_policies or (), self._waker.wake
+                format_node_address(member.folder, machine),
+                machine.options.allowed_policies or (),
+                self._waker.wake,
             )
             stack.callback(self._calls.close)
             self._resources = stack.pop_all()
+
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._thread.start()
 
@@ -164,21 +211,30 @@ class Follower:
         self._waker.clear()
         while self._calls.replies:
             dealer.send(self._calls.replies.popleft())
-        dealer.look(math.inf, time.perf_counter())  # counts the traffic and fits TCP's time limit; silence never ends the connection
+
+        # Counts the traffic and fits TCP's time limit; silence never ends the connection.
+        dealer.look(math.inf, time.perf_counter())
         # `exchange` also hands the calls that have arrived to `_calls`.
-        if (membership := exchange(dealer, partial(make_query, self._member.machine), self._calls.take)) is not None:
+        if (
+            membership := exchange(
+                dealer, partial(make_query, self._member.machine), self._calls.take
+            )
+        ) is not None:
             self._member.follow(membership)
         if self._may_search:
             self._search(dealer.is_open, time.monotonic())
 
     def _search(self, is_connected: bool, at_s: float) -> None:
-        """While the controller is lost, try all its hosts for a moment, after longer and longer pauses.
+        """While the controller is lost, try all its hosts for a moment, after longer and longer
+        pauses.
 
-        One call opens the connections, and a later one looks which has succeeded.  `_search_at_s` is the time of whichever comes next.
+        One call opens the connections, and a later one looks which has succeeded. `_search_at_s` is
+        the time of whichever comes next.
         """
         if not is_connected and at_s < self._search_at_s:
             return
-        if not is_connected and len(self._dealers) == 1:  # the pause is over: open connections to all hosts
+        # The pause is over: open connections to all hosts.
+        if not is_connected and len(self._dealers) == 1:
             self._search_at_s = at_s + min(self._pause_s, RESPONSE_S)
             self._connect(self._member.machine.controller_hosts)
             return
@@ -188,6 +244,7 @@ class Follower:
             self._member.move(found[0])
         else:
             self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S)
+
         self._search_at_s = at_s + self._pause_s
         self._connect([self._member.machine.controller_host])  # ends the search
 
@@ -197,14 +254,20 @@ class Follower:
             self._dealers.pop(host).close()
         for host in hosts - self._dealers.keys():
             address = replace(self._member.machine, controller_host=host).controller
-            self._dealers[host] = self._context.open_dealer(address, is_watched=True, has_heartbeats=True, counts_attempts=True)
+            self._dealers[host] = self._context.open_dealer(
+                address, is_watched=True, has_heartbeats=True, counts_attempts=True
+            )
 
 
 def make_query(machine: Machine) -> MembershipQuery:
-    """The membership query of a running node.  A server adds its present address."""
+    """The membership query of a running node. A server adds its present address."""
     query = MembershipQuery(request_id=0, number=machine.membership.number)
     if machine.membership.tier == "device":
         return query
-    exact = machine.options.address or ("" if is_wildcard(machine.listen) else parse_host(machine.listen))
+    exact = machine.options.address or (
+        "" if is_wildcard(machine.listen) else parse_host(machine.listen)
+    )
     hosts = (exact,) if exact else tuple(hosts_for_others()[:1])
-    return replace(query, place=Place(hosts=hosts, port=parse_port(machine.listen)), is_exact=bool(exact))
+    return replace(
+        query, place=Place(hosts=hosts, port=parse_port(machine.listen)), is_exact=bool(exact)
+    )

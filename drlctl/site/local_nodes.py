@@ -1,7 +1,8 @@
 """The one way in which clients and `drlctl status` find the nodes of this host.
 
-A host has nodes in two places: in the folder of a site whose controller is here, and in the folder of a machine that has joined a site.
-Each node's folder holds a `Machine` and its keys.  The folder is occupied while the node's process runs.
+A host has nodes in two places: in the folder of a site whose controller is here, and in the folder
+of a machine that has joined a site. Each node's folder holds a `Machine` and its keys. The folder
+is occupied while the node's process runs.
 """
 
 from __future__ import annotations
@@ -21,32 +22,50 @@ NOTHING_RUNS = "no system is running on this host; start one, or give the --addr
 
 
 def list_machines() -> dict[Path, Machine]:
-    """Folder -> machine, for the nodes in the site's folder, and then for the one that `drlctl join` runs.  Raises InvalidConfig."""
+    """Folder -> machine, for the nodes in the site's folder, and then for the one that
+    `drlctl join` runs.
+
+    Raises InvalidConfig.
+    """
     folders = [*sorted(find_site_dir().glob(f"{NODE_NAME}*")), get_machine_dir()]
     return {folder: machine for folder in folders if (machine := read_machine(folder)) is not None}
 
 
 def find_device() -> str:
-    """The address of the first device that runs on this host.  Raises PeerLost if no node runs, and InvalidConfig if only servers do."""
+    """The address of the first device that runs on this host.
+
+    Raises PeerLost if no node runs, and InvalidConfig if only servers do.
+    """
     machines = list_machines()
-    devices = [folder for folder, machine in machines.items() if machine.membership.tier == "device"]
+    devices = [
+        folder for folder, machine in machines.items() if machine.membership.tier == "device"
+    ]
     for folder in filter(is_occupied, devices):
         return format_node_address(folder, machines[folder])
+
     if not devices and any(map(is_occupied, machines)):
-        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: send them from a device")
+        raise InvalidConfig(
+            "this machine is a server of its site, and only a device takes requests: send them"
+            " from a device"
+        )
     raise PeerLost(NOTHING_RUNS)
 
 
 def find_processes() -> tuple[dict[str, str], str]:
-    """Name -> address of a site's controller and of its nodes on this host, also of stopped ones; and the folder of the keys for them.
+    """Name -> address of a site's controller and of its nodes on this host, also of stopped ones;
+    and the folder of the keys for them.
 
     Raises PeerLost if this host belongs to no site, and InvalidConfig.
     """
     site = find_site_dir()
     machines = list_machines()
     joined = machines.get(get_machine_dir())
-    # The site that `drlctl init` has made here counts, unless its controller is stopped and this host has joined another site.
-    if has_members(site) and (is_served(site) or joined is None or joined.controller_key == _read_key(site)):
+
+    # The site that `drlctl init` has made here counts, unless its controller is stopped and this
+    # host has joined another site.
+    if has_members(site) and (
+        is_served(site) or joined is None or joined.controller_key == _read_key(site)
+    ):
         members = read_members(site)
         keys = site / "keys"
         controller = format_controller_address(site)
@@ -57,6 +76,7 @@ def find_processes() -> tuple[dict[str, str], str]:
         folders = [get_machine_dir()]
     else:
         raise PeerLost(NOTHING_RUNS)
+
     nodes = {
         machines[folder].membership.name: format_node_address(folder, machines[folder])
         for folder in folders
@@ -66,7 +86,7 @@ def find_processes() -> tuple[dict[str, str], str]:
 
 
 def format_controller_address(site: Path) -> str:
-    """The address at which this host reaches the controller of its site.  Raises InvalidConfig."""
+    """The address at which this host reaches the controller of its site. Raises InvalidConfig."""
     return from_this_host(insert_key(read_members(site).listen, _read_key(site)))
 
 

@@ -1,15 +1,19 @@
-"""Episodes that a device plays for a command on the controller's host, as one more client of its own node.
+"""Episodes that a device plays for a command on the controller's host, as one more client of its
+own node.
 
-The inputs arrive before the episode, and the results leave after it.  In between, the device's link carries only what the policy sends,
-and requests keep arriving during an outage.  The node checks each decision against the site's limits, and reports none of these requests.
+The inputs arrive before the episode, and the results leave after it. In between, the device's link
+carries only what the policy sends, and requests keep arriving during an outage. The node checks
+each decision against the site's limits, and reports none of these requests.
 
-An order is one instruction of that command, such as `drlctl evaluate --site`.  It arrives in one or more DeviceCall messages, each with
-a part of its bytes.  `EpisodePlayer` joins the parts, carries the order out, and answers it:
+An order is one instruction of that command, such as `drlctl evaluate --site`. It arrives in one or
+more DeviceCall messages, each with a part of its bytes. `EpisodePlayer` joins the parts, carries
+the order out, and answers it:
 
     order           answer
     StatusQuery     StatusReport of the node
     LoadEpisode     None
-    PlayEpisode     PlayedEpisode; None for a class or agent that the device's operator has not allowed
+    PlayEpisode     PlayedEpisode; None for a class or agent that the device's operator has not
+                    allowed
     StepEpisode     SystemStep, for an agent that decides on the controller's host
     None            None; the device forgets the episode
 """
@@ -43,21 +47,31 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage, SystemFailure
-from drlctl.runtime.messages import Decision, DeviceCall, Observation, Outcome, StatusQuery, StatusReport
+from drlctl.runtime.messages import (
+    Decision,
+    DeviceCall,
+    Observation,
+    Outcome,
+    StatusQuery,
+    StatusReport,
+)
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
 SPLIT = "test"
 MAX_BYTES = 128 << 20
-"""Largest size of an order or a reply.  It limits the memory that the inputs of an episode take on a device."""
+"""Largest size of an order or a reply.
+
+It limits the memory that the inputs of an episode take on a device.
+"""
 
 
 class LoadEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The requests of one device in an episode."""
 
     scenario: Scenario
-    """The episode's scenario.  The device opens none of the files that it names."""
+    """The episode's scenario. The device opens none of the files that it names."""
     profile: Profile
     manifest: Manifest
     examples: bytes
@@ -74,7 +88,9 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     seed: int
     policy: str | Decision | BundleFiles | None
-    """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price with the factors of `action_set`."""
+    """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price
+    with the factors of `action_set`.
+    """
     decisions: CostModel
     """The cost model of all allowed decisions."""
     action_set: CostModel = msgspec.field(name="catalogue")
@@ -84,7 +100,9 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class StepEpisode(msgspec.Struct, frozen=True, tag=True):
-    """One step of the loaded episode, for an agent that decides on the controller's host: `reset` or `execute` of the live system."""
+    """One step of the loaded episode, for an agent that decides on the controller's host: `reset`
+    or `execute` of the live system.
+    """
 
     action: int | Decision
     """A seed starts the loaded episode, and a decision goes on with it."""
@@ -99,15 +117,17 @@ def pack_value(value: object) -> np.ndarray:
 
 
 def unpack_value(data: bytes, kind: Any) -> Any:
-    """Decode the bytes of `pack_value` as a value of this type.  Raises MalformedMessage."""
+    """Decode the bytes of `pack_value` as a value of this type. Raises MalformedMessage."""
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(data, MAX_BYTES), type=kind)
     except (zlib.error, msgspec.MsgspecError, ValueError, RecursionError) as exc:
-        raise MalformedMessage(f"cannot decode a call or its reply: {exc}; do both machines have the same drlctl?") from exc
+        raise MalformedMessage(
+            f"cannot decode a call or its reply: {exc}; do both machines have the same drlctl?"
+        ) from exc
 
 
 class _AllowedPolicy(msgspec.Struct):
-    """A class or an agent in a process of its own, as in a release.  Each episode has a new one."""
+    """A class or an agent in a process of its own, as in a release. Each episode has a new one."""
 
     name: str
     process: NamedPolicyProcess
@@ -127,12 +147,14 @@ class _AllowedPolicy(msgspec.Struct):
 
 
 class EpisodePlayer:
-    """Carries out the orders of one caller on the node at `address`.  Call `close` at the end.
+    """Carries out the orders of one caller on the node at `address`. Call `close` at the end.
 
     `check_wanted` is called after each request of an episode, and ends that episode by raising.
     """
 
-    def __init__(self, address: str, allowed_policies: Sequence[str], check_wanted: Callable[[int], None]) -> None:
+    def __init__(
+        self, address: str, allowed_policies: Sequence[str], check_wanted: Callable[[int], None]
+    ) -> None:
         self._address = address
         self._allowed = {identify_code(target): target for target in allowed_policies}
         self._check_wanted = check_wanted
@@ -140,7 +162,10 @@ class EpisodePlayer:
         self._system: LiveSystem | None = None
 
     def answer(self, call: DeviceCall, part: bytes) -> np.ndarray:
-        """Take a part of an order, and return the packed reply.  Raises a DrlctlError, and whatever a wrong order causes."""
+        """Take a part of an order, and return the packed reply.
+
+        Raises a DrlctlError, and whatever a wrong order causes.
+        """
         self._received += part[: MAX_BYTES - len(self._received)]
         if call.has_more:
             return pack_value(None)
@@ -163,7 +188,10 @@ class EpisodePlayer:
                 self._system = self._load(order)
             return None
         if self._system is None:
-            raise SystemFailure("it has lost the episode, because it has started again or another command has used it")
+            raise SystemFailure(
+                "it has lost the episode, because it has started again or another command has used"
+                " it"
+            )
         if isinstance(order, PlayEpisode):
             return self._play(self._system, order)
         if isinstance(order.action, Decision):
@@ -178,14 +206,29 @@ class EpisodePlayer:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, EXAMPLES_NAME).write_bytes(order.examples)
             examples = load_examples(Path(folder), SPLIT)
+
         example = np.array(order.example)
-        requests = DrawnRequests(arrival_s=np.array(order.arrival_s), example=example, perturbed=np.zeros_like(example, bool))
+        requests = DrawnRequests(
+            arrival_s=np.array(order.arrival_s),
+            example=example,
+            perturbed=np.zeros_like(example, bool),
+        )
         return LiveSystem(
-            order.scenario, self._address, "", order.manifest, examples, profile=order.profile, guest_requests=requests, waits=order.waits
+            order.scenario,
+            self._address,
+            "",
+            order.manifest,
+            examples,
+            profile=order.profile,
+            guest_requests=requests,
+            waits=order.waits,
         )
 
     def _play(self, system: LiveSystem, order: PlayEpisode) -> PlayedEpisode | None:
-        """Play the loaded episode.  Like a released policy, the policy gets the speeds that this device sees."""
+        """Play the loaded episode.
+
+        Like a released policy, the policy gets the speeds that this device sees.
+        """
         speeds = read_reported_speeds(self._ask_status().telemetry, order.action_set.model_version)
         decisions = fit_to_speeds(order.decisions, speeds)
         action_set = fit_to_speeds(order.action_set, speeds)
@@ -195,14 +238,19 @@ class EpisodePlayer:
             case str(name) if rule := find_heuristic(name):
                 policy = rule(decisions, action_set)
             case str(name) if name in self._allowed:
-                policy = _AllowedPolicy(name, NamedPolicyProcess(self._allowed[name], decisions, action_set, PATIENCE_S))
+                policy = _AllowedPolicy(
+                    name, NamedPolicyProcess(self._allowed[name], decisions, action_set, PATIENCE_S)
+                )
             case str():  # a class or an agent that the operator has not allowed
                 return None
             case Decision() as decision:
                 policy = Static("fixed", decision)
             case BundleFiles() as files:
                 bundle = open_bundle(files, Path("BUNDLE"))
-                policy = BundlePolicy(bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model, speeds)))
+                policy = BundlePolicy(
+                    bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model, speeds))
+                )
+
         return run_episode(
             system,
             policy,

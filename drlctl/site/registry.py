@@ -1,11 +1,14 @@
-"""The part of the controller that admits machines, tells them their peers, and knows which change each has confirmed.
+"""The part of the controller that admits machines, tells them their peers, and knows which change
+each has confirmed.
 
-The daemon passes each query to `reply`.  Once a second it calls `follow`, and sends the memberships that `take_changes` returns.
-Commands such as `drlctl remove` only edit members.json, and the registry notices that the file has changed.
+The daemon passes each query to `reply`. Once a second it calls `follow`, and sends the memberships
+that `take_changes` returns. Commands such as `drlctl remove` only edit members.json, and the
+registry notices that the file has changed.
 
-Each change of the site has a number, and a machine confirms a change by reporting that number.
-A machine whose membership has a number that the site does not know is "ahead": the controller was restored from a backup.
-Such a machine gets neither peers nor releases until the owner gives up the lost changes.
+Each change of the site has a number, and a machine confirms a change by reporting that number. A
+machine whose membership has a number that the site does not know is "ahead": the controller was
+restored from a backup. Such a machine gets neither peers nor releases until the owner gives up the
+lost changes.
 
 An ephemeral machine departs when it says that it leaves, or when `expire` finds it silent.
 Its next query makes it a member again.
@@ -48,8 +51,9 @@ log = logging.getLogger(__name__)
 
 REMOVED = "this machine was removed from its site; `drlctl join` with a new token admits it again"
 RESTORED = (
-    "knows changes that the controller has lost, and keeps its peers and its release; restore a newer backup, or repeat the removals"
-    " and releases (--no-canary) since this one, and then run `drlctl rollback --to-backup`"
+    "knows changes that the controller has lost, and keeps its peers and its release; restore a"
+    " newer backup, or repeat the removals and releases (--no-canary) since this one, and then run"
+    " `drlctl rollback --to-backup`"
 )
 CONFIRM_S = 10.0
 EXPIRY_S = 50.0
@@ -65,17 +69,25 @@ class SiteFacts(NamedTuple):
     has_direct_route: bool = False
     """Whether that release lets devices send requests straight to the cloud."""
     silent_servers: frozenset[str] = frozenset()
-    """The names of the servers that have stopped reporting.  They go to the end of the list of machines."""
+    """The names of the servers that have stopped reporting.
+
+    They go to the end of the list of machines.
+    """
 
 
 class Registry:
-    """The members of a site, as a running controller knows them.  Raises InvalidConfig for a damaged folder."""
+    """The members of a site, as a running controller knows them.
+
+    Raises InvalidConfig for a damaged folder.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._key = Keyring(folder / "keys").own.public
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
-        """The running nodes, which are sent each change: key -> its latest connection, the query on it, and the host that sent it."""
+        """The running nodes, which are sent each change: key -> its latest connection, the query on
+        it, and the host that sent it.
+        """
         self._due: set[str] = set()
         """The keys of the machines that have yet to be sent their new membership."""
         self._confirmed: dict[str, int] = {}
@@ -83,9 +95,15 @@ class Registry:
         self._down_since_s: dict[str, float] = {}
         """Key of an ephemeral machine that does not report -> when `expire` first noticed that."""
         self._state: object = None
-        """The state of the files when they were last read; None if `refresh` must read them again."""
+        """The state of the files when they were last read.
+
+        It is None if `refresh` must read them again.
+        """
         self._has_new_ahead = False
-        """Whether a machine is newly ahead.  The next `follow` then has the files read again, which records that in `Members.ahead`."""
+        """Whether a machine is newly ahead.
+
+        The next `follow` then has the files read again, which records that in `Members.ahead`.
+        """
         self._facts = SiteFacts()
         self.members = Members(listen="", http="")
         self._hosts: tuple[str, ...] = ()
@@ -93,8 +111,13 @@ class Registry:
         self._error = ""
         self._read()
 
-    def answer(self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str) -> Membership | Refused | None:
-        """Answer a query; None for a machine that is ahead.  `source`: the sender's host; empty if that is the controller's own."""
+    def answer(
+        self, sender: Holder, query: JoinQuery | MembershipQuery, peer: bytes, source: str
+    ) -> Membership | Refused | None:
+        """Answer a query; None for a machine that is ahead.
+
+        `source`: the sender's host; empty if that is the controller's own.
+        """
         self.refresh()
         try:
             if isinstance(query, JoinQuery):
@@ -102,20 +125,32 @@ class Registry:
             if not query.is_leaving:
                 self._readmit(sender.key)
             if (machine := self._by_key.get(sender.key)) is None:
-                raise NotAllowed(REMOVED if sender.key in self.members.removed else f"{sender.name} is not a machine of this site")
+                raise NotAllowed(
+                    REMOVED
+                    if sender.key in self.members.removed
+                    else f"{sender.name} is not a machine of this site"
+                )
             membership = replace(self._make_membership(machine), request_id=query.request_id)
             if query.is_leaving and machine.is_ephemeral:
                 self._depart([machine], "it has stopped")
                 return membership
             if machine.tier == "trainer":
-                return replace(membership, machines=tuple(self.members.machines), site_config=read_site_config(self._folder))
+                return replace(
+                    membership,
+                    machines=tuple(self.members.machines),
+                    site_config=read_site_config(self._folder),
+                )
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
-        if query.number is None or machine.tier not in TIERS:  # a command or a person asks, and wants only this one reply
+
+        # A command or a person asks, and wants only this one reply.
+        if query.number is None or machine.tier not in TIERS:
             return membership
+
         self._followers[machine.key] = peer, query, source
         if self._find_place(machine) != machine.place:
             self._state = None  # the next `refresh` saves the server's new address
+
         self.confirm(machine.key, query.number)
         if self.is_ahead(machine.key):
             return None
@@ -134,7 +169,7 @@ class Registry:
     def expire(self, heard: Collection[str], at_s: float) -> list[bytes]:
         """Let the ephemeral machines depart that have been down for EXPIRY_S.
 
-        `heard`: the names of the machines that report.  Returns the connections to close, so that
+        `heard`: the names of the machines that report. Returns the connections to close, so that
         a machine that has only been paused connects again, and so returns.
         """
         down = [one for one in self.members.machines if one.is_ephemeral and one.name not in heard]
@@ -156,23 +191,50 @@ class Registry:
 
     def list_unconfirmed(self) -> dict[Tier, list[str]]:
         """Tier -> the names of its first few machines that have not confirmed the last removal."""
-        done = {key for key, number in self._confirmed.items() if self.members.has_made(number) and number > self.members.removed_after}
-        return {tier: [one.name for one in self.members.machines if one.tier == tier and one.key not in done][:MAX_NAMED] for tier in TIERS}
+        done = {
+            key
+            for key, number in self._confirmed.items()
+            if self.members.has_made(number) and number > self.members.removed_after
+        }
+        return {
+            tier: [
+                one.name
+                for one in self.members.machines
+                if one.tier == tier and one.key not in done
+            ][:MAX_NAMED]
+            for tier in TIERS
+        }
 
     def find_problems(self, heard: Collection[str]) -> Iterator[Problem]:
-        """The problems of the members and of the controller's disk.  `heard`: the names of the machines that report."""
+        """The problems of the members and of the controller's disk.
+
+        `heard`: the names of the machines that report.
+        """
         is_overdue = time.monotonic() - self._changed_at_s > CONFIRM_S
         for machine in self.members.machines:
             name = machine.name
             if name not in heard and machine.is_ephemeral:
-                yield blame("down", name, "has joined, but does not report; if that lasts, it expires")
+                yield blame(
+                    "down", name, "has joined, but does not report; if that lasts, it expires"
+                )
             elif name not in heard:
-                advice = f"if that lasts, check its power and network, or run `drlctl remove {name}`"
+                advice = (
+                    f"if that lasts, check its power and network, or run `drlctl remove {name}`"
+                )
                 yield blame("down", name, f"has joined, but does not report; {advice}")
             if self.is_ahead(machine.key):
                 yield blame("backup", name, RESTORED)
-            elif name in heard and is_overdue and self._confirmed.get(machine.key, self.members.number) != self.members.number:
-                yield blame("membership", name, "has not confirmed the site's last change; see its log, and restart it")
+            elif (
+                name in heard
+                and is_overdue
+                and self._confirmed.get(machine.key, self.members.number) != self.members.number
+            ):
+                yield blame(
+                    "membership",
+                    name,
+                    "has not confirmed the site's last change; see its log, and restart it",
+                )
+
         yield from (blame("backup", name, RESTORED) for name in self.members.ahead)
         if fault := describe_disk(self._folder, self._error):
             yield blame("disk", "controller", fault)
@@ -187,6 +249,7 @@ class Registry:
             claimed = "device"
         else:
             claimed = getattr(message, "tier", "")
+
         # Only a member has a tier with which its claim can be compared.
         tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
         if claimed in ("", tier):
@@ -194,7 +257,7 @@ class Registry:
         return f"{sender.name} has joined as {tier}, not as {claimed}"
 
     def follow(self, facts: SiteFacts) -> None:
-        """Take in the facts and the addresses of this host.  Call it once a second."""
+        """Take in the facts and the addresses of this host. Call it once a second."""
         hosts = self.members.public_hosts
         if (facts.has_direct_route, hosts) != (self._facts.has_direct_route, self._hosts):
             self._due.update(self._followers)
@@ -213,18 +276,23 @@ class Registry:
                 log.error("the members of the site stay as they were: %s", exc)
             self._error = str(exc)
 
-    def take_changes(self, *, only_servers: bool = False) -> list[tuple[bytes, Membership | Refused]]:
+    def take_changes(
+        self, *, only_servers: bool = False
+    ) -> list[tuple[bytes, Membership | Refused]]:
         """The memberships that have changed, each with its machine's connection."""
         self.refresh()
         if only_servers:
             due = self._due & {server.key for server in self._servers.machines}
         else:
             due = self._due.copy()
+
         self._due -= due
         changes: list[tuple[bytes, Membership | Refused]] = []
         for key in due:
             if key not in self._by_key:
-                changes.append((self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED)))
+                changes.append(
+                    (self._followers.pop(key)[0], Refused(request_id=0, message=REMOVED))
+                )
             elif not self.is_ahead(key):
                 changes.append((self._followers[key][0], self._make_membership(self._by_key[key])))
         return changes
@@ -261,7 +329,10 @@ class Registry:
         self._use(members)
 
     def _read(self) -> None:
-        """Read the members, and add what only the controller knows.  That takes effect even if it cannot be saved."""
+        """Read the members, and add what only the controller knows.
+
+        That takes effect even if it cannot be saved.
+        """
         self._state = self._stat_files()
         self._has_new_ahead = False
         try:
@@ -284,17 +355,25 @@ class Registry:
                 members.ahead[machine.name] = self._confirmed[machine.key]
 
     def _use(self, members: Members) -> None:
-        """Put these members into effect.  If they have changed, each following machine is due for its new membership."""
+        """Put these members into effect.
+
+        If they have changed, each following machine is due for its new membership.
+        """
         if replace(members, ahead=self.members.ahead) != self.members:
             self._due.update(self._followers)
             self._changed_at_s = time.monotonic()
+
         self.members = members
-        self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
+        self._servers = replace(
+            members, machines=[machine for machine in members.machines if machine.tier != "device"]
+        )
         """`members` without the devices."""
         self._by_key = {member.key: member for member in members.everybody}
         self._hosts = members.public_hosts
-        # The keys that may connect are in allowed.json.  If that file differs, as when it could not be saved, a list in memory replaces it.
-        # Otherwise the list is empty, and the file applies.  So the key of a new token works as soon as a command writes it there.
+
+        # The keys that may connect are in allowed.json. If that file differs, as when it could not
+        # be saved, a list in memory replaces it. Otherwise the list is empty, and the file applies.
+        # So the key of a new token works as soon as a command writes it there.
         holders = members.list_holders()
         with suppress(OSError):
             if (self._folder / "keys" / "allowed.json").read_bytes() == encode_json(holders):
@@ -302,7 +381,10 @@ class Registry:
         hold_allowed(self._folder / "keys", tuple(holders))
 
     def _find_place(self, machine: Member) -> Place | None:
-        """Where others reach a server, by its latest query.  Without such a query, the saved place stays."""
+        """Where others reach a server, by its latest query.
+
+        Without such a query, the saved place stays.
+        """
         if machine.key not in self._followers or machine.tier == "device":
             return machine.place
         _, query, source = self._followers[machine.key]
@@ -313,10 +395,16 @@ class Registry:
         return Place(port=query.place.port)  # a place without hosts means the controller's host
 
     def _make_membership(self, machine: Member) -> Membership:
-        members = self._servers if machine.tier == "device" else self.members  # a device hears of no other device
+        # A device hears of no other device.
+        members = self._servers if machine.tier == "device" else self.members
         return replace(
-            members.make_membership(machine, self._key, has_direct_route=self._facts.has_direct_route), controller_hosts=self._hosts
+            members.make_membership(
+                machine, self._key, has_direct_route=self._facts.has_direct_route
+            ),
+            controller_hosts=self._hosts,
         )
 
     def _stat_files(self) -> object:
-        return read_file_state(self._folder / MEMBERS_NAME), read_file_state(self._folder / "keys" / "allowed.json")
+        return read_file_state(self._folder / MEMBERS_NAME), read_file_state(
+            self._folder / "keys" / "allowed.json"
+        )

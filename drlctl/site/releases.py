@@ -1,13 +1,16 @@
-"""The releases in a site's folder, the operator's last order, and the controller's progress with that order.
+"""The releases in a site's folder, the operator's last order, and the controller's progress with
+that order.
 
-An order tells the controller which release to bring into use.  The release in use is called the present one.
-The three kinds of JSON files each have a spare copy, which is read if the file is damaged.
+An order tells the controller which release to bring into use. The release in use is called the
+present one. The three kinds of JSON files each have a spare copy, which is read if the file is
+damaged.
 
 releases/NUMBER.json     a signed release
 releases/order.json      the operator's last order; commands write it
 releases/rollout.json    the release in use, the candidate and its canary; the controller writes it
 files/SHA256             the files of the releases
-models/SHA256            a copy of each released model's folder, by the hash of its manifest; nodes cannot fetch its examples
+models/SHA256            a copy of each released model's folder, by the hash of its manifest; nodes
+                         cannot fetch its examples
 """
 
 from __future__ import annotations
@@ -24,7 +27,14 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest, read_stored
+from drlctl.runtime.artifacts.manifest import (
+    MANIFEST_NAME,
+    Manifest,
+    StoredFile,
+    load_manifest,
+    parse_manifest,
+    read_stored,
+)
 from drlctl.runtime.artifacts.release import (
     Release,
     ReleasedModel,
@@ -35,24 +45,43 @@ from drlctl.runtime.artifacts.release import (
     write_release,
 )
 from drlctl.runtime.artifacts.store import ArtifactStore, list_stored_files
-from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidRelease, NotStored, UnknownModel, describe_unknown_name
+from drlctl.runtime.errors import (
+    InvalidBundle,
+    InvalidConfig,
+    InvalidRelease,
+    NotStored,
+    UnknownModel,
+    describe_unknown_name,
+)
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
-from drlctl.runtime.storage.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_with_spare
+from drlctl.runtime.storage.files import (
+    encode_json,
+    get_spare_path,
+    hold_lock,
+    read_with_spare,
+    write_with_spare,
+)
 from drlctl.runtime.storage.newer_data import UPGRADE
 from drlctl.site.folder import RELEASES_NAME
 
 RESTORE_FILE = "restore it from a backup, or from the folder files/ of a device"
 NUM_KEPT = 5
-"""Number of the newest releases whose files are kept.  As many releases that were in use are kept too."""
+"""Number of the newest releases whose files are kept.
+
+As many releases that were in use are kept too.
+"""
 
 RolloutMode = Literal["trial", "direct", "back"]
 """How a release comes into use: after a canary, as soon as the nodes hold it, or as a rollback."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """The operator's order to bring a release into use.  If it is in use already, the order withdraws the candidate."""
+    """The operator's order to bring a release into use.
+
+    If it is in use already, the order withdraws the candidate.
+    """
 
     id: int
     """Counts the orders."""
@@ -73,13 +102,15 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     canary: msgspec.Raw = msgspec.field(name="trial", default=msgspec.Raw(b"null"))
     """The candidate's CanaryState."""
     view: RolloutView = RolloutView()
-    """The numbers of the present release and the candidate (0 for none), what the nodes run, and a sentence of news."""
+    """The numbers of the present release and the candidate (0 for none), what the nodes run, and a
+    sentence of news.
+    """
     has_failed: bool = False
     """Whether `view.news` reports a failure."""
 
 
 class ReleaseFolder:
-    """The releases below `folder`.  Several processes may use it at once."""
+    """The releases below `folder`. Several processes may use it at once."""
 
     def __init__(self, folder: Path) -> None:
         self.path = folder / RELEASES_NAME
@@ -91,10 +122,20 @@ class ReleaseFolder:
 
     def numbers(self) -> list[int]:
         """The numbers of all releases, the newest last."""
-        return sorted({int(path.stem) for path in self.path.glob("*.*") if path.stem.isascii() and path.stem.isdigit()})
+        return sorted(
+            {
+                int(path.stem)
+                for path in self.path.glob("*.*")
+                if path.stem.isascii() and path.stem.isdigit()
+            }
+        )
 
     def read(self, number: int, signers: frozenset[str] | None = None) -> StoredRelease:
-        """A release.  `signers`: public keys, one of which must have signed it; None: that does not matter.  Raises InvalidRelease."""
+        """A release.
+
+        `signers`: public keys, one of which must have signed it; None: that does not matter. Raises
+        InvalidRelease.
+        """
         path = self.path / f"{number}.json"
         try:
             return self._read_file(path, number, signers)
@@ -108,9 +149,15 @@ class ReleaseFolder:
             data = path.read_bytes()
             release = read_release(data)
         except (OSError, InvalidRelease) as exc:
-            raise InvalidRelease(f"cannot read release {number} from {path}: {exc}; restore it from a backup") from exc
+            raise InvalidRelease(
+                f"cannot read release {number} from {path}: {exc}; restore it from a backup"
+            ) from exc
+
         if release.number != number or (signers is not None and not is_signed_by(data, signers)):
-            raise InvalidRelease(f"{path} was changed, or no trusted key has signed it; make it again with `drlctl release`")
+            raise InvalidRelease(
+                f"{path} was changed, or no trusted key has signed it; make it again with `drlctl"
+                " release`"
+            )
         return StoredRelease(release, _describe_file("release", data))
 
     def read_intact(self, numbers: Sequence[int]) -> Iterator[StoredRelease]:
@@ -120,12 +167,20 @@ class ReleaseFolder:
                 yield self.read(number)
 
     def policy(self, release: Release, model: str) -> ModelPolicy:
-        """The policy of one of a release's models.  Raises InvalidRelease, and UnknownModel like `manifest`."""
+        """The policy of one of a release's models.
+
+        Raises InvalidRelease, and UnknownModel like `manifest`.
+        """
         if model not in release.policies:
-            raise InvalidRelease(describe_unknown_name("model of the site", model, list(release.policies)))
+            raise InvalidRelease(
+                describe_unknown_name("model of the site", model, list(release.policies))
+            )
+
         released = release.policies[model]
         try:
-            return open_policy(released.policy_spec, [self._read_content(file) for file in released.files])
+            return open_policy(
+                released.policy_spec, [self._read_content(file) for file in released.files]
+            )
         except InvalidBundle as exc:
             for each in release.models:  # if these are too old as well, their advice comes first
                 self.manifest(each)
@@ -135,14 +190,16 @@ class ReleaseFolder:
             ) from exc
 
     def manifest(self, model: ReleasedModel) -> Manifest:
-        """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
+        """The manifest of a released model. Raises InvalidRelease and UnknownModel."""
         content = self._read_content(model.manifest)
         try:
             return parse_manifest(content, f"the site's model {model.model!r}")
         except UnknownModel as exc:
             if str(exc).startswith(UPGRADE):
                 raise
-            raise UnknownModel(f"{exc}, and then name all such models in one `drlctl release --no-canary`") from exc
+            raise UnknownModel(
+                f"{exc}, and then name all such models in one `drlctl release --no-canary`"
+            ) from exc
 
     def get_model_dir(self, model: ReleasedModel) -> Path:
         """The site's own copy of a released model's folder, with its examples."""
@@ -158,18 +215,31 @@ class ReleaseFolder:
     def _read_content(self, file: StoredFile) -> bytes:
         data = self.store.read(file.sha256) if file.num_bytes else b""
         if data is None:
-            raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; {RESTORE_FILE}")
+            raise InvalidRelease(
+                f"{self._files / file.sha256} ({file.path}) is missing or damaged; {RESTORE_FILE}"
+            )
         return data
 
     def read_last_order(self) -> Order:
-        """The operator's last order, even if its release has failed.  Its id and number are 0 if there was none.  Raises InvalidRelease."""
-        order = read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
+        """The operator's last order, even if its release has failed.
+
+        Its id and number are 0 if there was none. Raises InvalidRelease.
+        """
+        order = read_with_spare(
+            self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare"
+        )
         return order or Order(id=0, number=0, mode="direct")
 
     def state(self) -> RolloutState:
-        """The state of the rollout, as the controller last saved it.  Raises InvalidRelease."""
-        fix = "if you remove it and rollout.spare, the controller starts with the release that was ordered last"
-        return read_with_spare(self.state_path, RolloutState, "a rollout", InvalidRelease, fix) or RolloutState()
+        """The state of the rollout, as the controller last saved it. Raises InvalidRelease."""
+        fix = (
+            "if you remove it and rollout.spare, the controller starts with the release that was"
+            " ordered last"
+        )
+        return (
+            read_with_spare(self.state_path, RolloutState, "a rollout", InvalidRelease, fix)
+            or RolloutState()
+        )
 
     @property
     def state_path(self) -> Path:
@@ -177,11 +247,17 @@ class ReleaseFolder:
         return self.path / "rollout.json"
 
     def find_present(self) -> int:
-        """The number of the release in use, or of the one with which the controller will start; 0 for none."""
+        """The number of the release in use, or of the one with which the controller will start.
+
+        The result is 0 for none.
+        """
         return self.state().view.present or self.read_last_order().number
 
     def coming(self) -> tuple[int, RolloutMode]:
-        """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
+        """The number of the release that is ordered or is the candidate, and its mode.
+
+        The result is 0 for none.
+        """
         state = self.state()
         order = self.read_last_order()
         if order.id > state.order_id:
@@ -192,7 +268,10 @@ class ReleaseFolder:
 
     @contextmanager
     def hold_lock(self) -> Iterator[None]:
-        """Let no other process add or remove releases during the block.  Raises NotStored in place of OSError."""
+        """Let no other process add or remove releases during the block.
+
+        Raises NotStored in place of OSError.
+        """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             with hold_lock(self.path / ".lock"):
@@ -201,7 +280,10 @@ class ReleaseFolder:
             raise NotStored(f"cannot write to {self.path.parent}: {exc.strerror}") from exc
 
     def add_model(self, model_dir: Path) -> ReleasedModel:
-        """Copy the files of a built model, within `hold_lock`.  Raises UnknownModel and NotStored."""
+        """Copy the files of a built model, within `hold_lock`.
+
+        Raises UnknownModel and NotStored.
+        """
         manifest = load_manifest(model_dir)
         for file in list_stored_files(manifest):
             if self.store.read(file.sha256) is None:
@@ -214,28 +296,38 @@ class ReleaseFolder:
         return released
 
     def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
-        """Copy the files of a policy, within `hold_lock`.  Raises NotStored."""
+        """Copy the files of a policy, within `hold_lock`. Raises NotStored."""
         digest, files = pack_policy(policy)
-        return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), policy_spec=policy.policy_spec)
+        return ReleasedPolicy(
+            digest=digest,
+            files=tuple(self._keep("policy", data) for data in files),
+            policy_spec=policy.policy_spec,
+        )
 
     def add(self, draft: Release, key: OwnKey) -> StoredRelease:
-        """Write a release under the next number, within `hold_lock`.  It is signed with `key`.  Raises NotStored."""
+        """Write a release under the next number, within `hold_lock`.
+
+        It is signed with `key`. Raises NotStored.
+        """
         release = replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_with_spare(self.path / f"{release.number}.json", data)
-        with suppress(InvalidRelease, UnknownModel):  # nothing is removed while it is unknown what is needed
+        # Nothing is removed while it is unknown what is needed.
+        with suppress(InvalidRelease, UnknownModel):
             self._remove_old()
         return stored
 
     def order(self, number: int, mode: RolloutMode) -> Order:
         """Tell the controller to bring a release into use, within `hold_lock`."""
-        order = Order(id=max(self.read_last_order().id, self.state().order_id) + 1, number=number, mode=mode)
+        order = Order(
+            id=max(self.read_last_order().id, self.state().order_id) + 1, number=number, mode=mode
+        )
         write_with_spare(self.path / "order.json", encode_json(order))
         return order
 
     def save(self, state: RolloutState) -> None:
-        """Write the controller's state.  Raises OSError."""
+        """Write the controller's state. Raises OSError."""
         write_with_spare(self.state_path, encode_json(state))
 
     def _keep(self, name: str, data: bytes) -> StoredFile:
@@ -247,14 +339,26 @@ class ReleaseFolder:
     def _remove_old(self) -> None:
         state = self.state()
         numbers = self.numbers()
-        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, self.read_last_order().number}
+        kept = {
+            *numbers[-NUM_KEPT:],
+            *state.earlier,
+            state.view.present,
+            state.view.candidate,
+            self.read_last_order().number,
+        }
         needed: set[str] = set()
         for release, file in self.read_intact(sorted(kept)):
-            models = [one for model in release.models for one in (model.manifest, *list_stored_files(self.manifest(model)))]
+            models = [
+                one
+                for model in release.models
+                for one in (model.manifest, *list_stored_files(self.manifest(model)))
+            ]
             needed.update(one.sha256 for one in (file, *release.policy_files, *models))
+
         for number in set(numbers) - kept:
             for path in self.path.glob(f"{number}.*"):
                 path.unlink()
+
         for path in self._files.glob("[0-9a-f]" * 64):
             if path.name not in needed:
                 path.unlink()
@@ -262,14 +366,18 @@ class ReleaseFolder:
 
 
 def read_site_key(site: Path) -> OwnKey:
-    """The key that signs a site's releases.  Raises InvalidConfig if the folder is no site."""
+    """The key that signs a site's releases. Raises InvalidConfig if the folder is no site."""
     if not has_key(site / "keys"):
-        raise InvalidConfig(f"{site} is no site: run this on the controller's host, and name the folder with --site if it is another one")
+        raise InvalidConfig(
+            f"{site} is no site: run this on the controller's host, and name the folder with --site"
+            " if it is another one"
+        )
     return Keyring(site / "keys").own
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:
-    """Order a rollback: to the release in use if another is being rolled out or has failed, else to the previous one.
+    """Order a rollback: to the release in use if another is being rolled out or has failed, else to
+    the previous one.
 
     Raises InvalidRelease and NotStored.
     """
@@ -279,12 +387,15 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
         state = folder.state()
         coming, mode = folder.coming()
         if (coming or state.has_failed) and state.view.present:
-            # A rollback that is under way is ordered again.  Otherwise, ordering the present release withdraws the candidate.
+            # A rollback that is under way is ordered again. Otherwise, ordering the present release
+            # withdraws the candidate.
             number = coming if mode == "back" else state.view.present
         elif state.earlier:
             number = state.earlier[-1]
         else:
-            raise InvalidRelease(f"no release is left that was in use before release {folder.find_present()}")
+            raise InvalidRelease(
+                f"no release is left that was in use before release {folder.find_present()}"
+            )
         return folder.read(number).release, folder.order(number, "back")
 
 

@@ -1,7 +1,10 @@
-"""The configuration of a site: a scenario file with the keys that differ from the scenario `local`.  Each release has its text.
+"""The configuration of a site: a scenario file with the keys that differ from the scenario `local`.
 
-A configuration is TOML text, and most functions here take or return that text.  For example, `apply_settings` turns the setting
-`workload.deadline_s=0.3` into a table [workload] with that key.  `parse_site_config` gives the Scenario, with all defaults filled in.
+Each release has its text.
+
+A configuration is TOML text, and most functions here take or return that text. For example,
+`apply_settings` turns the setting `workload.deadline_s=0.3` into a table [workload] with that key.
+`parse_site_config` gives the Scenario, with all defaults filled in.
 """
 
 from __future__ import annotations
@@ -48,15 +51,23 @@ LABORATORY_KEYS = (
     "fit.data.partition",
     "fit.data.alpha",
 )
-"""Patterns of the keys that make up requests, machines and data for an experiment.  A site has its real ones."""
+"""Patterns of the keys that make up requests, machines and data for an experiment.
+
+A site has its real ones.
+"""
 CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
-"""Patterns of the keys that a site refuses, because they choose code or a folder for a training job."""
+"""Patterns of the keys that a site refuses, because they choose code or a folder for a training
+job.
+"""
 
 
 def read_site_config(site: Path) -> str:
-    """The configuration of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease.
+    """The configuration of the release that is being rolled out, or else of the one in use.
 
-    If a release with new limits has failed, the nodes keep those limits.  So its configuration stays, and the next release inherits them.
+    Raises InvalidRelease.
+
+    If a release with new limits has failed, the nodes keep those limits. So its configuration
+    stays, and the next release inherits them.
     """
     folder = ReleaseFolder(site)
     number = folder.coming()[0] or folder.find_present()
@@ -65,6 +76,7 @@ def read_site_config(site: Path) -> str:
         if copy.exists():
             return copy.read_text(encoding="utf-8")
         return ""
+
     text = folder.read(number).release.site_config
     for ordered, _ in folder.read_intact([folder.read_last_order().number]):
         if ordered.site_config != text and read_limits(ordered.site_config) != read_limits(text):
@@ -73,7 +85,7 @@ def read_site_config(site: Path) -> str:
 
 
 def read_limits(site_config: str) -> RequestLimits:
-    """The owner's limits in a configuration.  Raises InvalidConfig."""
+    """The owner's limits in a configuration. Raises InvalidConfig."""
     scenario = parse_site_config(site_config)
     workload = scenario.workload
     device = scenario.topology.device
@@ -85,36 +97,53 @@ def read_limits(site_config: str) -> RequestLimits:
         scenario.allowance,
         scenario.device_goals,
         timeout_s=max(workload.timeout_s, workload.deadline_s),
-        tenant_similarities={"": tenants[0].max_similarity} | {tenant.name: tenant.max_similarity for tenant in tenants},
+        tenant_similarities={"": tenants[0].max_similarity}
+        | {tenant.name: tenant.max_similarity for tenant in tenants},
         has_private_data=scenario.fit.data.private,
-        max_distances={tier: -1 if cache is None or cache.max_distance is None else cache.max_distance for tier, cache in caches.items()},
+        max_distances={
+            tier: -1 if cache is None or cache.max_distance is None else cache.max_distance
+            for tier, cache in caches.items()
+        },
         filter_threshold=device.filter.threshold if device.filter else -1,
     )
 
 
 def read_site_scenario(site: Path) -> Scenario:
-    """A site's configuration; the defaults if it has no release.  Raises InvalidRelease and InvalidConfig."""
+    """A site's configuration; the defaults if it has no release.
+
+    Raises InvalidRelease and InvalidConfig.
+    """
     return parse_site_config(read_site_config(site))
 
 
 def read_fit_settings(site: Path) -> list[str]:
-    """The keys of [fit] that the owner has set, as `--set` takes them.  Raises like `read_site_scenario`."""
+    """The keys of [fit] that the owner has set, as `--set` takes them.
+
+    Raises like `read_site_scenario`.
+    """
     return list_fit_settings(read_site_config(site))
 
 
 def list_fit_settings(text: str) -> list[str]:
-    """The keys of [fit] in a scenario's text.  They count even with their default values, because `drlctl fit` has other defaults."""
+    """The keys of [fit] in a scenario's text.
+
+    They count even with their default values, because `drlctl fit` has other defaults.
+    """
     return [f"{key}={value}" for key, value in list_values(text).items() if key.startswith("fit.")]
 
 
 def parse_site_config(text: str) -> Scenario:
-    """The scenario in a configuration's text.  It opens no file that the text names.  Raises InvalidConfig."""
+    """The scenario in a configuration's text.
+
+    It opens no file that the text names. Raises InvalidConfig.
+    """
     tables = _parse_tables(text)
     try:
         return _decode(tables)
     except InvalidConfig as exc:
         raise InvalidConfig(
-            f"{exc}; if another version of drlctl wrote that key, upgrade this host, or remove the key with `drlctl release --set KEY=`"
+            f"{exc}; if another version of drlctl wrote that key, upgrade this host, or remove the"
+            " key with `drlctl release --set KEY=`"
         ) from exc
 
 
@@ -137,12 +166,18 @@ def format_site_config(scenario: Scenario) -> str:
 
 
 def rename_old_keys(text: str) -> str:
-    """A configuration with the keys that `--set` takes now, even if an older version has written it. Raises InvalidConfig."""
+    """A configuration with the keys that `--set` takes now, even if an older version has written
+    it.
+
+    Raises InvalidConfig.
+    """
     return tomli_w.dumps(_parse_tables(text)) if text else text
 
 
 def apply_settings(text: str, settings: Sequence[str]) -> str:
-    """A configuration after these changes.  `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
+    """A configuration after these changes.
+
+    `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
 
     Raises InvalidConfig if the result is invalid, or if a reset finds nothing to remove.
     """
@@ -152,8 +187,10 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
             _remove_key(tables, setting.removesuffix("=").strip())
         else:
             tables = merge_tables(tables, parse_setting(setting))
+
     short = _shorten(_decode(tables))
-    # Keys of [fit] stay even with their default values, for the reason that `list_fit_settings` gives.
+    # Keys of [fit] stay even with their default values, for the reason that `list_fit_settings`
+    # gives.
     if tables.get("fit"):
         short["fit"] = tables["fit"]
     return tomli_w.dumps(short)
@@ -161,11 +198,17 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
 
 def name_models(text: str, models: Sequence[str]) -> str:
     """The configuration with these models."""
-    return apply_settings(text, [f"{key}={json.dumps(value)}" for key, value in (("model", models[0]), ("other_models", models[1:]))])
+    return apply_settings(
+        text,
+        [
+            f"{key}={json.dumps(value)}"
+            for key, value in (("model", models[0]), ("other_models", models[1:]))
+        ],
+    )
 
 
 def list_values(text: str) -> dict[str, str]:
-    """Each dotted key of a configuration -> its value as `--set` takes it.  Raises InvalidConfig."""
+    """Each dotted key of a configuration -> its value as `--set` takes it. Raises InvalidConfig."""
     return dict(_flatten(_parse_tables(text)))
 
 
@@ -183,19 +226,31 @@ def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
 
 
 def check_change(before: str, after: str) -> None:
-    """Raise InvalidConfig if a change sets a key that would have no effect on a site, or one that names a file or code."""
+    """Raise InvalidConfig if a change sets a key that would have no effect on a site, or one that
+    names a file or code.
+    """
     values = dict(list_values(after).items() - list_values(before).items())
     scenario = parse_site_config(after)
-    unused = [f"topology.{name}.*" for name, link in scenario.topology.links.items() if not link.emulated]
+    unused = [
+        f"topology.{name}.*" for name, link in scenario.topology.links.items() if not link.emulated
+    ]
     if keys := [key for key in select_keys(values, unused) if not key.endswith(".emulated")]:
-        raise InvalidConfig(f"{keys[0]} has no effect on a link with emulated = false; remove one of the two")
+        raise InvalidConfig(
+            f"{keys[0]} has no effect on a link with emulated = false; remove one of the two"
+        )
     if keys := select_keys(values, LABORATORY_KEYS):
-        raise InvalidConfig(f"a site has its real requests, machines and data, so {', '.join(keys)} would have no effect; leave that out")
+        raise InvalidConfig(
+            f"a site has its real requests, machines and data, so {', '.join(keys)} would have no"
+            " effect; leave that out"
+        )
     check_no_files(before, after)
 
 
 def check_no_files(before: str, after: str) -> None:
-    """Raise InvalidConfig if a change names a file or code.  `fit.data.source` may be a name, which each device resolves itself."""
+    """Raise InvalidConfig if a change names a file or code.
+
+    `fit.data.source` may be a name, which each device resolves itself.
+    """
     scenario = parse_site_config(after)
     files = set(list_named_files(scenario)) - set(list_named_files(parse_site_config(before)))
     # Without these characters the source is a name, not a path.
@@ -203,7 +258,8 @@ def check_no_files(before: str, after: str) -> None:
         files.discard(scenario.fit.data.source)
     if named := [*files, *select_keys(list_changes(before, after), CODE_AND_FOLDER_KEYS)]:
         raise InvalidConfig(
-            f"a site's configuration names no files and no code, got {named[0]}; each machine allows its own with `drlctl join`"
+            f"a site's configuration names no files and no code, got {named[0]}; each machine"
+            " allows its own with `drlctl join`"
         )
 
 
@@ -223,28 +279,38 @@ def _shorten(scenario: Scenario) -> Tables:
     """The tables of a scenario, without the keys that `local`, a default or another key implies."""
     tables = _omit_defaults(scenario, extend_tables(BASE, "local"))
     topology = tables.get("topology", {})
-    for key, implied in (("radio", "radio_power"), ("devices", "num_devices"), ("edges", "num_edges")):
+    for key, implied in (
+        ("radio", "radio_power"),
+        ("devices", "num_devices"),
+        ("edges", "num_edges"),
+    ):
         if key in topology:
             topology.pop(implied, None)
+
     # An empty [job] stays, because its presence switches the job on.
     return BASE | {key: value for key, value in tables.items() if value != {} or key == "job"}
 
 
 def _omit_defaults(value: Any, base: Tables) -> Any:
-    """A configuration as plain data, without the keys that a file may leave out if it extends the tables `base`."""
+    """A configuration as plain data, without the keys that a file may leave out if it extends the
+    tables `base`.
+    """
     if isinstance(value, dict):
         return {name: _omit_defaults(each, {}) for name, each in value.items()}
     if isinstance(value, tuple):
         return [_omit_defaults(each, {}) for each in value]
     if not isinstance(value, msgspec.Struct):
         return value
+
     tables: Tables = {}
     config = value.__struct_config__
     if config.tag_field:
         tables[config.tag_field] = config.tag
+
     for field in msgspec.structs.fields(value):
         given = getattr(value, field.name)
-        # A key is left out if it is an empty table, or has the value that it would get from `base` or else by default.
+        # A key is left out if it is an empty table, or has the value that it would get from `base`
+        # or else by default.
         if given not in ({}, base.get(field.name, field.default)):
             tables[field.name] = _omit_defaults(given, base.get(field.name, {}))
     return tables
@@ -262,7 +328,10 @@ def _remove_key(tables: Any, key: str) -> None:
     """Remove a dotted key, and each table that has no other key."""
     name, _, rest = key.partition(".")
     if not isinstance(tables, dict) or name not in tables:
-        raise InvalidConfig(f"the configuration has no {key!r} to reset; `drlctl release --describe` prints its keys")
+        raise InvalidConfig(
+            f"the configuration has no {key!r} to reset; `drlctl release --describe` prints its"
+            " keys"
+        )
     if rest:
         _remove_key(tables[name], rest)
     if not rest or not tables[name]:

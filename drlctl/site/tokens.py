@@ -1,6 +1,8 @@
-"""Tokens for joining: one word with the controller's address and key, and a secret key that the controller admits for a while.
+"""Tokens for joining: one word with the controller's address and key, and a secret key that the
+controller admits for a while.
 
-A machine connects with that secret key, so CURVE proves both sides to each other, and the token itself is never sent.
+A machine connects with that secret key, so CURVE proves both sides to each other, and the token
+itself is never sent.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     """The content of a token."""
 
     tier: MemberKind
-    """Only informs the user.  The controller's own record of the token decides the tier."""
+    """Only informs the user. The controller's own record of the token decides the tier."""
     controller: _Key
     """The controller's public key."""
     hosts: Annotated[tuple[Host, ...], msgspec.Meta(min_length=1, max_length=MAX_HOSTS)]
@@ -43,7 +45,7 @@ def encode_token(token: Token) -> str:
 
 
 def decode_token(text: str) -> Token:
-    """The token in a text, which may be broken into lines.  Raises InvalidInput."""
+    """The token in a text, which may be broken into lines. Raises InvalidInput."""
     try:
         data = base64.urlsafe_b64decode("".join(text.split()).rpartition(".")[2] + "==")
         if data[-4:] != _compute_checksum(data[:-4]):
@@ -51,12 +53,16 @@ def decode_token(text: str) -> Token:
         return msgspec.msgpack.decode(data[:-4], type=Token)
     except (ValueError, msgspec.MsgspecError) as exc:
         raise InvalidInput(
-            f"these {len(text)} characters are not a whole token: copy it again, or make one with `drlctl token new` beside the controller"
+            f"these {len(text)} characters are not a whole token: copy it again, or make one with"
+            " `drlctl token new` beside the controller"
         ) from exc
 
 
 def to_sign(token_key: str) -> bytes:
-    """The bytes that a machine signs to join with the token of this public key.  They have a prefix, because keys sign other things too."""
+    """The bytes that a machine signs to join with the token of this public key.
+
+    They have a prefix, because keys sign other things too.
+    """
     return f"drlctl join {token_key}".encode()
 
 

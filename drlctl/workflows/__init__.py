@@ -1,1 +1,3 @@
-"""The work of each command, as functions: build and profile models, run training jobs, evaluate policies."""
+"""The work of each command, as functions: build and profile models, run training jobs, evaluate
+policies.
+"""

@@ -1,7 +1,7 @@
 """`drlctl demo` as a function of five steps: prepare, train, simulate, deploy, report.
 
-The demo finds its profile as `drlctl train` does.  With a shipped one, the speed of this host changes only the live run.
-Every process that it starts is stopped, also after an error.
+The demo finds its profile as `drlctl train` does. With a shipped one, the speed of this host
+changes only the live run. Every process that it starts is stopped, also after an error.
 """
 
 from __future__ import annotations
@@ -25,7 +25,11 @@ from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.console.output import note
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import choose_training_steps, describe_unmodelled, list_unmodelled
+from drlctl.envs.simulation.supported import (
+    choose_training_steps,
+    describe_unmodelled,
+    list_unmodelled,
+)
 from drlctl.envs.stress_episode import write_stress_episode
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
@@ -52,13 +56,36 @@ MAX_TIMESTEPS = 300_000
 NUM_EVALUATIONS = 10
 NUM_HELD_OUT = 32
 TAU_SHARE = 0.3
-"""Share of the steps that train the aggregation frequency.  A short training needs most of them for the requests."""
-BASELINES = ("queue-price-tuned", "neurosurgeon-extended", "edgent-extended", "random", "device-only")
-"""The published methods get the agent's action set.  In their original form they may use only the full-precision model."""
-SLOW_IMPORTS = ("drlctl.agents.training.train", "numba", "scipy.stats", "matplotlib.backends.backend_pdf")
-"""Modules of later steps that take seconds to import.  They are imported while the worker is busy."""
+"""Share of the steps that train the aggregation frequency.
+
+A short training needs most of them for the requests.
+"""
+BASELINES = (
+    "queue-price-tuned",
+    "neurosurgeon-extended",
+    "edgent-extended",
+    "random",
+    "device-only",
+)
+"""The published methods get the agent's action set.
+
+In their original form they may use only the full-precision model.
+"""
+SLOW_IMPORTS = (
+    "drlctl.agents.training.train",
+    "numba",
+    "scipy.stats",
+    "matplotlib.backends.backend_pdf",
+)
+"""Modules of later steps that take seconds to import.
+
+They are imported while the worker is busy.
+"""
 GC_THRESHOLD = 100_000
-"""Allocations between the worker's garbage collections.  With Python's default, they take 4 % of the simulator's compilation."""
+"""Allocations between the worker's garbage collections.
+
+With Python's default, they take 4 % of the simulator's compilation.
+"""
 HEARTBEAT_S = 8.0
 MAX_REPEATS = 1
 """Live episodes that may be repeated because of steal time."""
@@ -84,7 +111,10 @@ class DemoResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Steps:
-    """Prints the steps on stderr.  A thread reports their progress, also during imports and while nodes start."""
+    """Prints the steps on stderr.
+
+    A thread reports their progress, also during imports and while nodes start.
+    """
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
@@ -116,22 +146,40 @@ class Steps:
 
 def make_quick(scenario: Scenario) -> Scenario:
     """The scenario with little training and short episodes, to see that it works."""
-    training = replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, choose_training_steps(scenario)))
+    training = replace(
+        scenario.training, timesteps=min(QUICK_TIMESTEPS, choose_training_steps(scenario))
+    )
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
     evaluation = replace(scenario.evaluation, num_requests=num_requests, max_repeats=0)
     job = scenario.job
     if job is not None:
         job = replace(job, num_recordings=1, record_s=min(QUICK_RECORD_S, job.record_s))
-    return adapt_for_evaluation(replace(scenario, training=training, evaluation=evaluation, job=job))
+
+    return adapt_for_evaluation(
+        replace(scenario, training=training, evaluation=evaluation, job=job)
+    )
 
 
-def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = "") -> DemoResult:
-    """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
+def run_demo(
+    scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = ""
+) -> DemoResult:
+    """Run all steps.
+
+    `quick`: train little, and run short episodes. If a step raises, the run's folder keeps the
+    results so far.
+    """
     steps = Steps()
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _set_up_worker) as pool:
-        with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
+        with steps.step(
+            "prepare", "build the models, compile the simulator and tune the best heuristic"
+        ):
             scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model, pool)
-        num_episodes = QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
+
+        num_episodes = (
+            QUICK_EPISODES
+            if quick
+            else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
+        )
         seeds = range(FIRST_SEED, FIRST_SEED + num_episodes)
         folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
         save_profile(profile, folder.profile)
@@ -139,18 +187,37 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
             scenario, bundle = _train(scenario, profile, seed, folder, pool, steps.report)
             folder.save_scenario(scenario)
         pool.shutdown(wait=False)  # the worker exits during the next step
-    with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
-        part = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles={str(bundle): load_bundle(bundle)}, seeds=seeds)
+
+    with steps.step(
+        "simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"
+    ):
+        part = SimulatedPart(
+            scenario=scenario,
+            profile=profile,
+            names=BASELINES,
+            bundles={str(bundle): load_bundle(bundle)},
+            seeds=seeds,
+        )
         simulator, results = simulate_part(part, steps.report)
         summary = summarise(folder.load_info(), scenario, results, simulator=simulator)
         write_json(folder.summary, summary)
+
     baseline = select_heuristics(summary.policies, LEARNED)[0]
-    with steps.step("live", f"deploy it and {baseline} on live nodes: calm, a load spike, a shrinking link, an outage"):
+    with steps.step(
+        "live",
+        f"deploy it and {baseline} on live nodes: calm, a load spike, a shrinking link, an outage",
+    ):
         live = _run_live(scenario, profile, bundle, baseline, folder, steps.report)
+
     with steps.step("report", "write the report"):
         write_report(folder)
     return DemoResult(
-        run=str(folder.path), report=str(folder.report), bundle=str(bundle), seconds=steps.seconds, summary=summary, live=live
+        run=str(folder.path),
+        report=str(folder.report),
+        bundle=str(bundle),
+        seconds=steps.seconds,
+        summary=summary,
+        live=live,
     )
 
 
@@ -160,7 +227,10 @@ def _set_up_worker() -> None:
 
 
 def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Profile]:
-    """The scenario with tuned queue factors, and its profile.  The pool tunes them, so that only this process imports torch."""
+    """The scenario with tuned queue factors, and its profile.
+
+    The pool tunes them, so that only this process imports torch.
+    """
     scenario, profile = ensure_pair(given, model)
     note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
     tuning = pool.submit(add_queue_factors, scenario, profile)
@@ -172,20 +242,34 @@ def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Pro
     return tuning.result(), profile
 
 
-def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, pool: Executor, progress: Progress) -> tuple[Scenario, Path]:
-    """Train, and print the learning curve.  Returns the scenario to evaluate, in which baselines use the best fixed tau, and the bundle."""
+def _train(
+    scenario: Scenario,
+    profile: Profile,
+    seed: int,
+    folder: RunFolder,
+    pool: Executor,
+    progress: Progress,
+) -> tuple[Scenario, Path]:
+    """Train, and print the learning curve.
+
+    Returns the scenario to evaluate, in which baselines use the best fixed tau, and the bundle.
+    """
     from drlctl.agents.training.train import train  # imports torch, which takes seconds
 
     def print_point(_: str, share: float) -> None:
         point = read_curve(folder.training / CURVE_NAME)[-1]
-        note(f"      step {point.timesteps:>7,}: reward {-point.learned_cost:.3f}, tuned heuristic {-point.heuristic_cost:.3f}")
+        note(
+            f"      step {point.timesteps:>7,}: reward {-point.learned_cost:.3f}, tuned heuristic"
+            f" {-point.heuristic_cost:.3f}"
+        )
         progress("training", share)
 
     trained = train(
         scenario,
         profile,
         seed=seed,
-        timesteps=scenario.training.timesteps or min(choose_training_steps(scenario), MAX_TIMESTEPS),
+        timesteps=scenario.training.timesteps
+        or min(choose_training_steps(scenario), MAX_TIMESTEPS),
         out_dir=folder.training,
         progress=print_point,
         num_evaluations=NUM_EVALUATIONS,
@@ -194,16 +278,34 @@ def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, p
         executor=pool,
     )
     if (job := trained.bundle.manifest.cost_model.job) is not None:
-        scenario = scenario.replace_fit(replace(scenario.fit, tau=replace(scenario.fit.tau, tau=job.tau)))
+        scenario = scenario.replace_fit(
+            replace(scenario.fit, tau=replace(scenario.fit.tau, tau=job.tau))
+        )
     return adapt_for_evaluation(scenario), trained.bundle_path
 
 
-def _run_live(scenario: Scenario, profile: Profile, bundle: Path, baseline: str, folder: RunFolder, progress: Progress) -> Summary:
-    """Run the released bundle and a baseline through the stress episode, on a live site and then in the simulator."""
+def _run_live(
+    scenario: Scenario,
+    profile: Profile,
+    bundle: Path,
+    baseline: str,
+    folder: RunFolder,
+    progress: Progress,
+) -> Summary:
+    """Run the released bundle and a baseline through the stress episode, on a live site and then in
+    the simulator.
+    """
     usual_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
-    run = create_run(folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name)
+    run = create_run(
+        folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name
+    )
     scenario = write_stress_episode(scenario, usual_bytes_per_s, FIRST_SEED, run.path)
-    scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=min(MAX_REPEATS, scenario.evaluation.max_repeats)))
+    scenario = replace(
+        scenario,
+        evaluation=replace(
+            scenario.evaluation, max_repeats=min(MAX_REPEATS, scenario.evaluation.max_repeats)
+        ),
+    )
     run.save_scenario(scenario)
     with open_live_matchup(scenario, profile, [baseline], bundle) as matchup:
         return compare(matchup, run, progress)

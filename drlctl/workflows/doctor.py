@@ -1,4 +1,7 @@
-"""Checks of this machine for `drlctl doctor`.  They change nothing, except that a missing cache folder is created."""
+"""Checks of this machine for `drlctl doctor`.
+
+They change nothing, except that a missing cache folder is created.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ NUM_ECHOES = 200
 ECHO_TIMEOUT_S = 2.0
 MIN_CORES = 2
 MIN_FREE_BYTES = 2 * 1024**3
-"""Least free memory.  The demo's four processes and the training take about half of this."""
+"""Least free memory. The demo's four processes and the training take about half of this."""
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +49,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def examine() -> list[Check]:
-    """Run all checks.  `fail`: drlctl does not work here; `warn`: a part of it does not."""
+    """Run all checks. `fail`: drlctl does not work here; `warn`: a part of it does not."""
     return [
         _check_python(),
         *map(_check_packages, ("", "site", "train", "report")),
@@ -68,29 +71,49 @@ def is_fit(checks: list[Check]) -> bool:
 
 def _check_python() -> Check:
     version = find_version("drlctl") or "not installed"
-    detail = f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl {version}"
+    detail = (
+        f"Python {platform.python_version()} on {platform.system()} {platform.machine()}, drlctl"
+        f" {version}"
+    )
     return Check(name="python", verdict="ok", detail=detail)
 
 
 def _check_packages(extra: str) -> Check:
-    """The packages of an extra, or with "" those that drlctl always needs.  `_check_inference` checks ONNX Runtime."""
+    """The packages of an extra, or with "" those that drlctl always needs.
+
+    `_check_inference` checks ONNX Runtime.
+    """
     found = {name: find_version(name) for name in list_requirements(extra) if name != "onnxruntime"}
     detail = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
     name = f"extra {extra}" if extra else "packages"
     if all(found.values()):
         return Check(name=name, verdict="ok", detail=detail)
-    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=f"drlctl install {extra}")
+    return Check(
+        name=name, verdict="warn" if extra else "fail", detail=detail, fix=f"drlctl install {extra}"
+    )
 
 
 def _check_inference() -> Check:
-    """Check ONNX Runtime by importing it, because several packages contain it, each with other execution providers."""
+    """Check ONNX Runtime by importing it, because several packages contain it, each with other
+    execution providers.
+    """
     try:
         import onnxruntime as ort
     except ImportError as exc:
-        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix="drlctl install")
+        return Check(
+            name="inference",
+            verdict="fail",
+            detail=f"cannot import onnxruntime: {exc}",
+            fix="drlctl install",
+        )
+
     available = ort.get_available_providers()
     names = [name for name, provider in PROVIDERS.items() if provider.full_name in available]
-    return Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}")
+    return Check(
+        name="inference",
+        verdict="ok",
+        detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}",
+    )
 
 
 def _check_cores() -> Check:
@@ -98,16 +121,25 @@ def _check_cores() -> Check:
     load = f", load {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else ""
     few = usable < MIN_CORES
     if few:
-        fix = "device, edge and cloud share one core, so emulated tiers are slower than they should be"
+        fix = (
+            "device, edge and cloud share one core, so emulated tiers are slower than they should"
+            " be"
+        )
     else:
         fix = ""
-    return Check(name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable{load}", fix=fix)
+
+    return Check(
+        name="cores", verdict="warn" if few else "ok", detail=f"{usable:g} usable{load}", fix=fix
+    )
 
 
 def _check_threads() -> Check:
     found = {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ}
     many = any(value != "1" for value in found.values())
-    detail = ", ".join(f"{name}={value}" for name, value in found.items()) or "one per process (drlctl's default)"
+    detail = (
+        ", ".join(f"{name}={value}" for name, value in found.items())
+        or "one per process (drlctl's default)"
+    )
     if many:
         fix = "unset them: with more threads than cores, all processes are several times slower"
     else:
@@ -131,22 +163,36 @@ def _check_loopback() -> Check:
         seconds = sorted(_echo(NUM_ECHOES))
     except (DrlctlError, OSError) as exc:
         return Check(
-            name="loopback", verdict="fail", detail=f"ZeroMQ over 127.0.0.1 does not work: {exc}", fix="allow TCP on the loopback interface"
+            name="loopback",
+            verdict="fail",
+            detail=f"ZeroMQ over 127.0.0.1 does not work: {exc}",
+            fix="allow TCP on the loopback interface",
         )
-    detail = f"ZeroMQ echo over 127.0.0.1: median {seconds[len(seconds) // 2] * 1e6:.0f} us, worst {seconds[-1] * 1e6:.0f} us"
+
+    detail = (
+        f"ZeroMQ echo over 127.0.0.1: median {seconds[len(seconds) // 2] * 1e6:.0f} us, worst"
+        f" {seconds[-1] * 1e6:.0f} us"
+    )
     return Check(name="loopback", verdict="ok", detail=detail)
 
 
 def _echo(count: int) -> list[float]:
     """Seconds of `count` round trips between two sockets of this process."""
     seconds = []
-    with Context() as context, closing(context.open_router()) as router, closing(context.open_dealer(router.address)) as dealer:
+    with (
+        Context() as context,
+        closing(context.open_router()) as router,
+        closing(context.open_dealer(router.address)) as dealer,
+    ):
         here = Poller([dealer])
         there = Poller([router])
         for sequence in range(count):
             started_s = time.perf_counter()
             until_s = started_s + ECHO_TIMEOUT_S
-            while not dealer.send(to_frames(Ping(sequence=sequence))) and time.perf_counter() < until_s:
+            while (
+                not dealer.send(to_frames(Ping(sequence=sequence)))
+                and time.perf_counter() < until_s
+            ):
                 there.wait(0.01)  # not connected yet
             received = router.recv() if there.wait(ECHO_TIMEOUT_S) else None
             if received and router.send(*received) and here.wait(ECHO_TIMEOUT_S):
@@ -166,26 +212,49 @@ def _check_cache() -> Check:
         with tempfile.TemporaryFile(dir=folder):
             pass
     except (DrlctlError, OSError) as exc:
-        return Check(name="cache", verdict="fail", detail=str(exc), fix="set DRLCTL_CACHE to a folder that can be written")
+        return Check(
+            name="cache",
+            verdict="fail",
+            detail=str(exc),
+            fix="set DRLCTL_CACHE to a folder that can be written",
+        )
+
     detail = f"{folder}, {psutil.disk_usage(str(folder)).free / 1024**3:.1f} GiB free"
     if folder.is_relative_to(tempfile.gettempdir()):
-        fix = "set DRLCTL_CACHE to a permanent folder: models in a temporary one are lost at a restart"
+        fix = (
+            "set DRLCTL_CACHE to a permanent folder: models in a temporary one are lost at a"
+            " restart"
+        )
         return Check(name="cache", verdict="warn", detail=detail, fix=fix)
     return Check(name="cache", verdict="ok", detail=detail)
 
 
 def _check_models() -> Check:
     builds = Counter[str]()  # a model is there again for each change of its code or options
-    for path in sorted({*get_cache_dir().rglob(MANIFEST_NAME), *get_models_dir().rglob(MANIFEST_NAME)}):
+    for path in sorted(
+        {*get_cache_dir().rglob(MANIFEST_NAME), *get_models_dir().rglob(MANIFEST_NAME)}
+    ):
         try:
             manifest = load_manifest(path.parent)
         except DrlctlError as exc:
-            return Check(name="models", verdict="warn", detail=str(exc), fix=f"remove {path.parent}; it is built again when needed")
+            return Check(
+                name="models",
+                verdict="warn",
+                detail=str(exc),
+                fix=f"remove {path.parent}; it is built again when needed",
+            )
         builds[f"{manifest.model} ({', '.join(sorted(manifest.variants))})"] += 1
+
     if not builds:
-        fix = "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra train)"
+        fix = (
+            "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra"
+            " train)"
+        )
         return Check(name="models", verdict="warn", detail="none", fix=fix)
-    detail = "; ".join(kind if count == 1 else f"{kind} in {count} builds" for kind, count in builds.items())
+
+    detail = "; ".join(
+        kind if count == 1 else f"{kind} in {count} builds" for kind, count in builds.items()
+    )
     return Check(name="models", verdict="ok", detail=detail)
 
 
@@ -193,5 +262,13 @@ def _check_scenario(name: str) -> Check:
     try:
         scenario = load_scenario(name)
     except DrlctlError as exc:
-        return Check(name=f"scenario {name}", verdict="fail", detail=str(exc), fix="restore the file that was shipped")
-    return Check(name=f"scenario {name}", verdict="ok", detail=scenario.description or scenario.model)
+        return Check(
+            name=f"scenario {name}",
+            verdict="fail",
+            detail=str(exc),
+            fix="restore the file that was shipped",
+        )
+
+    return Check(
+        name=f"scenario {name}", verdict="ok", detail=scenario.description or scenario.model
+    )

@@ -1,4 +1,7 @@
-"""The factories of all environments.  They take the arguments of `make_sim`, and some of their own."""
+"""The factories of all environments.
+
+They take the arguments of `make_sim`, and some of their own.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,9 @@ def make_sim(
     decisions: Sequence[Decision] | None = None,
     **options: Any,
 ) -> OffloadEnv:
-    """Make `drlctl/OffloadSim-v1`, an environment on the event-driven simulator.  All environments take these arguments:
+    """Make `drlctl/OffloadSim-v1`, an environment on the event-driven simulator.
+
+    All environments take these arguments:
 
     | argument | meaning |
     |---|---|
@@ -61,69 +66,127 @@ def make_sim(
     | `expected_error` | whether a wrong prediction counts by its probability (the default), or is compared with its label |
     | `own_price`, `view` | a custom reward and a custom observation |
 
-    Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
+    Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does
+    not fit.
     """
     scenario, profile = load_pair(scenario, profile, model)
-    return OffloadEnv(EventSystem(scenario, profile, split=split), build_action_set_costs(scenario, profile, split, decisions), **options)
+    return OffloadEnv(
+        EventSystem(scenario, profile, split=split),
+        build_action_set_costs(scenario, profile, split, decisions),
+        **options,
+    )
 
 
 def make_sim_vec(
-    num_envs: int = 1, scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any
+    num_envs: int = 1,
+    scenario: AnyScenario = "congested",
+    profile: AnyProfile = None,
+    *,
+    model: str = "",
+    **options: Any,
 ) -> OffloadVectorEnv:
-    """Make the vector form of `drlctl/OffloadSim-v1`.  Arguments and errors as for `make_sim` and OffloadVectorEnv."""
+    """Make the vector form of `drlctl/OffloadSim-v1`.
+
+    Arguments and errors as for `make_sim` and OffloadVectorEnv.
+    """
     return OffloadVectorEnv(*load_pair(scenario, profile, model), num_envs, **options)
 
 
-def make_task(task_id: str, scenario: AnyScenario | None = None, *, live: bool = False, **options: Any) -> gymnasium.Env[Any, Any]:
+def make_task(
+    task_id: str, scenario: AnyScenario | None = None, *, live: bool = False, **options: Any
+) -> gymnasium.Env[Any, Any]:
     """Make the environment of a benchmark task, or its twin on live nodes.
 
-    `scenario` replaces the task's own, for example to replay measured traces. The actions and the observation stay the same.
-    Other arguments and errors as for `make_sim` and `make_live`, but `split` is "validation" by default, also live.
-    Raises InvalidInput for `model`, `profile`, `decisions` and `view`, because the task determines those.
+    `scenario` replaces the task's own, for example to replay measured traces. The actions and the
+    observation stay the same. Other arguments and errors as for `make_sim` and `make_live`, but
+    `split` is "validation" by default, also live.
+    Raises InvalidInput for `model`, `profile`, `decisions` and `view`, because the task determines
+    those.
     """
     _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
     if live and scenario.model == "grocery" and find_folder(scenario.model) is None:
-        raise UnknownModel("live nodes need the model 'grocery', which is not built; docs/train/write-a-scenario.md has the commands")
+        raise UnknownModel(
+            "live nodes need the model 'grocery', which is not built;"
+            " docs/train/write-a-scenario.md has the commands"
+        )
 
     make = make_live if live else make_sim
-    env = make(scenario, profile, decisions=decisions, view=get_task(task_id).measurements, **({"split": "validation"} | options))
+    env = make(
+        scenario,
+        profile,
+        decisions=decisions,
+        view=get_task(task_id).measurements,
+        **({"split": "validation"} | options),
+    )
     return env if scenario.job is None else OnlyTau(env)
 
 
-def make_task_vec(num_envs: int = 1, *, task_id: str, scenario: AnyScenario | None = None, **options: Any) -> VectorEnv[Any, Any, Any]:
-    """Make the vector form of a benchmark task.  Arguments and errors as for `make_task` and OffloadVectorEnv."""
+def make_task_vec(
+    num_envs: int = 1, *, task_id: str, scenario: AnyScenario | None = None, **options: Any
+) -> VectorEnv[Any, Any, Any]:
+    """Make the vector form of a benchmark task.
+
+    Arguments and errors as for `make_task` and OffloadVectorEnv.
+    """
     _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
-    env = OffloadVectorEnv(scenario, profile, num_envs, decisions=decisions, view=get_task(task_id).measurements, **options)
+    env = OffloadVectorEnv(
+        scenario,
+        profile,
+        num_envs,
+        decisions=decisions,
+        view=get_task(task_id).measurements,
+        **options,
+    )
     return env if scenario.job is None else OnlyTauVector(env)
 
 
 def _refuse_frozen_options(task_id: str, options: dict[str, Any]) -> None:
     if frozen := sorted({"model", "profile", "decisions", "view"} & options.keys()):
         scenario = get_task(task_id).scenario
-        raise InvalidInput(f"{task_id} has a fixed `{frozen[0]}`; to change it, make drlctl/OffloadSim-v1 with scenario={scenario!r}")
+        raise InvalidInput(
+            f"{task_id} has a fixed `{frozen[0]}`; to change it, make drlctl/OffloadSim-v1 with"
+            f" scenario={scenario!r}"
+        )
 
 
-def load_task(task_id: str, scenario: AnyScenario | None = None) -> tuple[Scenario, Profile, tuple[Decision, ...]]:
-    """A task's scenario, profile and decisions.  Raises InvalidInput if another `scenario` does not allow those."""
+def load_task(
+    task_id: str, scenario: AnyScenario | None = None
+) -> tuple[Scenario, Profile, tuple[Decision, ...]]:
+    """A task's scenario, profile and decisions.
+
+    Raises InvalidInput if another `scenario` does not allow those.
+    """
     task = get_task(task_id)
     scenario, profile = resolve(scenario or task.scenario, None)
     allowed = {decision.label(): decision for decision in list_allowed_decisions(profile, scenario)}
     if missing := [label for label in task.decisions if label not in allowed]:
-        raise InvalidInput(f"scenario {scenario.name!r} does not allow the action {missing[0]!r} of {task_id}; extend {task.scenario!r}")
+        raise InvalidInput(
+            f"scenario {scenario.name!r} does not allow the action {missing[0]!r} of {task_id};"
+            f" extend {task.scenario!r}"
+        )
     if (scenario.job.taus if scenario.job else ()) != task.taus:
-        raise InvalidInput(f"{task_id} has the taus {list(task.taus)}, but scenario {scenario.name!r} has others; extend {task.scenario!r}")
+        raise InvalidInput(
+            f"{task_id} has the taus {list(task.taus)}, but scenario {scenario.name!r} has others;"
+            f" extend {task.scenario!r}"
+        )
     return scenario, profile, tuple(allowed[label] for label in task.decisions)
 
 
 def make_sb3_vec(
-    scenario: AnyScenario = "congested", num_envs: int = 64, *, reward_scale: float = 1.0, details: bool = False, **options: Any
+    scenario: AnyScenario = "congested",
+    num_envs: int = 64,
+    *,
+    reward_scale: float = 1.0,
+    details: bool = False,
+    **options: Any,
 ) -> SB3VecEnv:
-    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
+    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3
+    and sb3-contrib.
 
-    `scenario` may also be the id of a [benchmark task](../train/benchmark.md).
-    Actions and rewards are those of `make_sim_vec`, the rewards times `reward_scale`.  Each info has `is_replaced`.
+    `scenario` may also be the id of a [benchmark task](../train/benchmark.md). Actions and rewards
+    are those of `make_sim_vec`, the rewards times `reward_scale`. Each info has `is_replaced`.
     `details`: also put these into each info, which takes time:
 
     | info | contents |
@@ -132,7 +195,8 @@ def make_sb3_vec(
     | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
     | `raw` | the next observation in physical units |
 
-    Other arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `train`.
+    Other arguments and errors as for `make_sim`. It also raises MissingExtra without the extra
+    `train`.
     """
     with needs_extra("train", "an environment of Stable-Baselines3"):
         from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -145,10 +209,18 @@ def make_sb3_vec(
     return SB3VecEnv(TransformReward(env, lambda rewards: rewards * reward_scale), details=details)
 
 
-def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any) -> FleetEnv:
-    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device (`topology.num_devices`).
+def make_pettingzoo(
+    scenario: AnyScenario = "congested",
+    profile: AnyProfile = None,
+    *,
+    model: str = "",
+    **options: Any,
+) -> FleetEnv:
+    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device
+    (`topology.num_devices`).
 
-    Arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `pettingzoo`.
+    Arguments and errors as for `make_sim`. It also raises MissingExtra without the extra
+    `pettingzoo`.
     """
     with needs_extra("pettingzoo", "a PettingZoo environment"):
         from drlctl.envs.multi_agent import FleetEnv
@@ -158,20 +230,34 @@ def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = N
 
 
 def make_live(
-    scenario: AnyScenario | None = None, profile: AnyProfile = None, *, site: str | Path | bool = False, device: str = "", **options: Any
+    scenario: AnyScenario | None = None,
+    profile: AnyProfile = None,
+    *,
+    site: str | Path | bool = False,
+    device: str = "",
+    **options: Any,
 ) -> OffloadEnv:
-    """Make `drlctl/OffloadLive-v1`, an environment on real nodes.  Without `site` it starts their processes, and `close` stops them.
+    """Make `drlctl/OffloadLive-v1`, an environment on real nodes.
 
-    `site`: the folder of a running site on this host, or True for the default one.  The environment is then one more client of `device`,
-    and replays that device's recorded arrivals for `model`.  The default of both is the first.  Actions are the released policy's choices.
-    Other arguments and errors as for `make_live_devices`.  With `site` it raises InvalidInput for a model or device that cannot be used.
+    Without `site` it starts their processes, and `close` stops them.
+
+    `site`: the folder of a running site on this host, or True for the default one. The environment
+    is then one more client of `device`, and replays that device's recorded arrivals for `model`.
+    The default of both is the first. Actions are the released policy's choices. Other arguments and
+    errors as for `make_live_devices`. With `site` it raises InvalidInput for a model or device that
+    cannot be used.
     """
     if not site:
         if device:
-            raise InvalidInput("`device` chooses among those of a site; give `site` too, or leave it out")
+            raise InvalidInput(
+                "`device` chooses among those of a site; give `site` too, or leave it out"
+            )
         return make_live_devices(scenario or "congested", profile, **options)[0]
     if scenario or profile or {"split", "decisions"} & options.keys():
-        raise InvalidInput("a site has its own configuration and measurements; leave out `scenario`, `profile`, `split` and `decisions`")
+        raise InvalidInput(
+            "a site has its own configuration and measurements; leave out `scenario`, `profile`,"
+            " `split` and `decisions`"
+        )
     return _attach_to_site(site, device, **options)
 
 
@@ -185,43 +271,73 @@ def make_live_devices(
     waits: bool = True,
     **options: Any,
 ) -> list[OffloadEnv]:
-    """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a common edge and cloud.
+    """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a
+    common edge and cloud.
 
-    Step each environment in its own thread.  With the same seed for all, they run the episode of the simulators.
-    Closing the first closes them all.  Other arguments and errors as for `make_sim`.
-    `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
-    requests keep arriving, and the device's fallback decides them.  In both cases the reward has a penalty, the term `slow_agent`.
+    Step each environment in its own thread. With the same seed for all, they run the episode of the
+    simulators. Closing the first closes them all. Other arguments and errors as for `make_sim`.
+    `waits`: if the agent is too late for the device, the workload waits for it, and
+    `info["waited_s"]` says how long. With False, requests keep arriving, and the device's fallback
+    decides them. In both cases the reward has a penalty, the term `slow_agent`.
     """
     scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_action_set_costs(scenario, profile, "validation", decisions)
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
-        return [OffloadEnv(system, cost_model, **options) for system in (first, *first.other_devices)]
+        return [
+            OffloadEnv(system, cost_model, **options) for system in (first, *first.other_devices)
+        ]
     except BaseException:
         first.close()
         raise
 
 
-def _attach_to_site(site: str | Path | Literal[True], device: str, *, model: str = "", waits: bool = True, **options: Any) -> OffloadEnv:
-    measured = fit_site_scenario(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
+def _attach_to_site(
+    site: str | Path | Literal[True],
+    device: str,
+    *,
+    model: str = "",
+    waits: bool = True,
+    **options: Any,
+) -> OffloadEnv:
+    measured = fit_site_scenario(
+        find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True
+    )
     names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
+
     index = names.index(device) if device else 0
-    # The environment sends the model's examples, and not an application's inputs.  `live_profile` is the site's profile for those.
+    # The environment sends the model's examples, and not an application's inputs. `live_profile` is
+    # the site's profile for those.
     profiled = ProfiledScenario(measured.pair.scenario, measured.live_profile)
-    decisions = measured.keep_allowed(measured.policy.bundle)  # those within the site's limits on privacy and lossy choices
-    speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, profiled.profile.model_version)
-    cost_model = fit_to_speeds(build_cost_model(profiled.profile, profiled.scenario, decisions), speeds)
-    system = SiteDevice(measured.folder, names[index], profiled, measured.model_dir, decisions, index=index, waits=waits)
+
+    # Those within the site's limits on privacy and lossy choices.
+    decisions = measured.keep_allowed(measured.policy.bundle)
+    speeds = read_reported_speeds(
+        ask_status(measured.folder, names[index]).telemetry, profiled.profile.model_version
+    )
+    cost_model = fit_to_speeds(
+        build_cost_model(profiled.profile, profiled.scenario, decisions), speeds
+    )
+    system = SiteDevice(
+        measured.folder,
+        names[index],
+        profiled,
+        measured.model_dir,
+        decisions,
+        index=index,
+        waits=waits,
+    )
     return OffloadEnv(system, cost_model, **options)
 
 
 def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> ProfiledScenario:
     """The scenario and profile for the arguments of `make_sim`.
 
-    A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host.
-    If that lacks a measurement, such as of the scenario's training job, the scenario is profiled once like any other model.
+    A model that comes with drlctl gets its shipped profile by default, so that its simulator is the
+    same on every host. If that lacks a measurement, such as of the scenario's training job, the
+    scenario is profiled once like any other model.
     """
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
@@ -231,7 +347,11 @@ def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Profile
         with contextlib.suppress(InvalidProfile):
             return resolve(scenario, load_shipped_profile(name))
         profile = ensure_pair(scenario, name).profile
+
     found = resolve(scenario, profile)
     if model not in ("", found.profile.model):
-        raise InvalidProfile(f"the profile is that of {found.profile.model!r}, but `model` is {model!r}; give only one of them")
+        raise InvalidProfile(
+            f"the profile is that of {found.profile.model!r}, but `model` is {model!r}; give only"
+            " one of them"
+        )
     return found

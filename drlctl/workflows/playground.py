@@ -1,8 +1,10 @@
-"""The dashboard's controls under `drlctl up`: a load generator, the bandwidth of the uplink, and the policy.
+"""The dashboard's controls under `drlctl up`: a load generator, the bandwidth of the uplink, and
+the policy.
 
     browser --POST /controls?NAME=VALUE--> first device --secret loopback URL--> Playground, in the process of `drlctl up`
 
-The device checks token and origin, forwards the query, and applies the bandwidth in the response (drlctl/frontends/http/frontend.py).
+The device checks token and origin, forwards the query, and applies the bandwidth in the response
+(drlctl/frontends/http/frontend.py).
 """
 
 from __future__ import annotations
@@ -42,29 +44,43 @@ LOOK_S = 0.2
 
 
 class Controls(msgspec.Struct, forbid_unknown_fields=True):
-    """The settings that a query may change, besides `policy`.  None stands for the scenario's own workload or link."""
+    """The settings that a query may change, besides `policy`.
+
+    None stands for the scenario's own workload or link.
+    """
 
     rate_per_s: Annotated[int, msgspec.Meta(ge=0, le=200)] | None = 0
     uplink_bytes_per_s: Annotated[int, msgspec.Meta(ge=0, le=1_000_000_000)] | None = None
 
 
 class Playground:
-    """Controls the first model of the site in a folder.  `trained` and `policy_spec` are the --bundle and --policy of `drlctl up`."""
+    """Controls the first model of the site in a folder.
 
-    def __init__(self, scenario: Scenario, site: Path, trained: Sequence[ModelPolicy], policy_spec: str) -> None:
+    `trained` and `policy_spec` are the --bundle and --policy of `drlctl up`.
+    """
+
+    def __init__(
+        self, scenario: Scenario, site: Path, trained: Sequence[ModelPolicy], policy_spec: str
+    ) -> None:
         self.controls = Controls()
         self._scenario = scenario
         self._site = site
-        self._policies: dict[str, Sequence[ModelPolicy]] = dict.fromkeys([identify_code(policy_spec) or PRETRAINED, *HEURISTICS], ())
+        self._policies: dict[str, Sequence[ModelPolicy]] = dict.fromkeys(
+            [identify_code(policy_spec) or PRETRAINED, *HEURISTICS], ()
+        )
         """Each name that a query may choose -> its bundle, if it has one."""
         if trained:
             self._policies[trained[0].name] = trained
+
         self._path = "/" + secrets.token_hex()
         self._is_running = True
 
     @contextmanager
     def serve(self) -> Iterator[str]:
-        """Accept queries during the block.  Yields their URL, which neither web pages nor other users of this host can guess."""
+        """Accept queries during the block.
+
+        Yields their URL, which neither web pages nor other users of this host can guess.
+        """
         with closing(HttpServer("127.0.0.1:0", self._respond)) as server:
             yield server.address + self._path
 
@@ -80,14 +96,21 @@ class Playground:
                 self._release(policy)
         except (msgspec.ValidationError, DrlctlError) as exc:
             return HttpResponse(str(exc).encode(), 400)
+
         self.controls = controls
-        return HttpResponse(msgspec.json.encode(asdict(controls) | {"policies": list(self._policies)}))
+        return HttpResponse(
+            msgspec.json.encode(asdict(controls) | {"policies": list(self._policies)})
+        )
 
     def _release(self, policy: str) -> None:
         if policy not in self._policies:
             raise InvalidInput(describe_unknown_name("policy", policy[:100], self._policies))
         publish(
-            self._site, (), self._policies[policy], "direct", policy_specs={self._scenario.model: "" if policy == PRETRAINED else policy}
+            self._site,
+            (),
+            self._policies[policy],
+            "direct",
+            policy_specs={self._scenario.model: "" if policy == PRETRAINED else policy},
         )
 
     @contextmanager
@@ -102,34 +125,57 @@ class Playground:
             thread.join()
 
     async def _send_all(self, device: str) -> None:
-        async with asyncio.TaskGroup() as requests, AsyncClient(device) as client:  # closing the client cancels its requests
+        # Closing the client cancels its requests.
+        async with asyncio.TaskGroup() as requests, AsyncClient(device) as client:
             while self._is_running:
                 await asyncio.sleep(LOOK_S)
                 if self.controls.rate_per_s != 0:
                     await self._send_until_change(client, requests)
 
     async def _send_until_change(self, client: AsyncClient, requests: asyncio.TaskGroup) -> None:
-        """Send the model's examples in an open loop: at a Poisson rate, or with the scenario's arrivals."""
+        """Send the model's examples in an open loop: at a Poisson rate, or with the scenario's
+        arrivals.
+        """
         workload = self._scenario.workload
         if rate_per_s := self.controls.rate_per_s:
-            workload = replace(workload, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, arrivals="")
+            workload = replace(
+                workload, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, arrivals=""
+            )
+
         model_dir = ensure_model(self._scenario.model)
         manifest = load_manifest(model_dir)
-        examples = load_sample(model_dir, "validation")  # a training job neither trains nor tests on these
-        # Without a training job, the labels may be the model's own predictions, which say nothing about its accuracy.
+        # A training job neither trains nor tests on these.
+        examples = load_sample(model_dir, "validation")
+
+        # Without a training job, the labels may be the model's own predictions, which say nothing
+        # about its accuracy.
         has_labels = self._scenario.trains_its_model and examples.has_labels
         for seed in itertools.count():
             drawn = draw_requests(workload, seed, len(examples.labels))
-            for due_s, index in zip(time.perf_counter() + drawn.arrival_s, drawn.example, strict=True):
-                while (is_wanted := self._is_running and self.controls.rate_per_s == rate_per_s) and time.perf_counter() < due_s:
+            for due_s, index in zip(
+                time.perf_counter() + drawn.arrival_s, drawn.example, strict=True
+            ):
+                while (
+                    is_wanted := self._is_running and self.controls.rate_per_s == rate_per_s
+                ) and time.perf_counter() < due_s:
                     await asyncio.sleep(min(due_s - time.perf_counter(), LOOK_S))
                 if not is_wanted:
                     return
                 inputs = examples.get_sent_inputs(index)
                 label = ""
                 if has_labels:
-                    label = manifest.classes[examples.labels[index]] if manifest.classes else str(examples.labels[index])
-                requests.create_task(self._send(client, inputs[0] if manifest.images else name_inputs(inputs, manifest), label))
+                    label = (
+                        manifest.classes[examples.labels[index]]
+                        if manifest.classes
+                        else str(examples.labels[index])
+                    )
+                requests.create_task(
+                    self._send(
+                        client,
+                        inputs[0] if manifest.images else name_inputs(inputs, manifest),
+                        label,
+                    )
+                )
 
     async def _send(self, client: AsyncClient, data: Data, label: str) -> None:
         with suppress(DrlctlError):  # the device counts failures, and the dashboard shows them

@@ -26,18 +26,25 @@ from drlctl.workflows.modelling.building import resolve_models
 from drlctl.workflows.profiles.profiling import adapt_to_model
 
 
-def choose_scenario(name: str, settings: Sequence[str] | None, models: list[str], trained: Bundle | None) -> Scenario:
-    """The scenario with all its models, which are built if needed.  The model of the bundle is the first.
+def choose_scenario(
+    name: str, settings: Sequence[str] | None, models: list[str], trained: Bundle | None
+) -> Scenario:
+    """The scenario with all its models, which are built if needed.
 
-    By default, a policy runs in the scenario that it was trained for, and an application's model at the speed of this host.
+    The model of the bundle is the first.
+
+    By default, a policy runs in the scenario that it was trained for, and an application's model at
+    the speed of this host.
     """
     default = "local" if models and trained is None else "congested"
     if trained is not None and trained.manifest.provenance.scenario in list_shipped_scenarios():
         default = trained.manifest.provenance.scenario
+
     scenario = load_scenario(name or default, settings=settings)
     models = resolve_models(models)
     if trained is not None:
         models = [trained.manifest.cost_model.model, *models]
+
     first, *others = dict.fromkeys([*(models or [scenario.model]), *scenario.other_models])
     with ProgressLine() as progress:
         ensure_models([first, *others], progress)
@@ -46,9 +53,15 @@ def choose_scenario(name: str, settings: Sequence[str] | None, models: list[str]
 
 @contextlib.contextmanager
 def occupy_temporary_site() -> Iterator[Path]:
-    """The empty folder in which clients and commands look for the site of `drlctl up`.  Raises InvalidConfig if it is in use."""
+    """The empty folder in which clients and commands look for the site of `drlctl up`.
+
+    Raises InvalidConfig if it is in use.
+    """
     folder = get_temporary_site_dir().absolute()
-    with occupy(folder.parent, "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE"):
+    with occupy(
+        folder.parent,
+        "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE",
+    ):
         shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
         try:
             yield folder
@@ -58,11 +71,19 @@ def occupy_temporary_site() -> Iterator[Path]:
 
 def name_inputs(inputs: list[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
     """The inputs of an example by name, as a client of the original model would send them."""
-    return dict(zip(manifest.input_names, OwnInputs(manifest).convert(inputs) if manifest.own_inputs else inputs, strict=True))
+    return dict(
+        zip(
+            manifest.input_names,
+            OwnInputs(manifest).convert(inputs) if manifest.own_inputs else inputs,
+            strict=True,
+        )
+    )
 
 
 def write_example_request(model: str, url: str, site: Path) -> str:
-    """Write an input for the model into the site's folder, and return the curl command that sends it."""
+    """Write an input for the model into the site's folder, and return the curl command that sends
+    it.
+    """
     directory = ensure_model(model)
     manifest = load_manifest(directory)
     if manifest.images:
@@ -74,7 +95,10 @@ def write_example_request(model: str, url: str, site: Path) -> str:
     else:
         file = site / "example.json"
         tensors = name_inputs(load_examples(directory, "test").inputs(0), manifest)
-        file.write_bytes(msgspec.json.encode({"inputs": encode_outputs(tensors, None, manifest).described}))
+        file.write_bytes(
+            msgspec.json.encode({"inputs": encode_outputs(tensors, None, manifest).described})
+        )
+
     command = shlex.join(["curl", "--data-binary", f"@{file}", f"{url}/v2/models/{model}/infer"])
     if url.startswith("https:"):
         keys = shlex.quote(f"{site}/node/keys")

@@ -1,9 +1,10 @@
-"""Train and evaluate the part of a site's policy that decides tau, the local steps per round of a training job.
+"""Train and evaluate the part of a site's policy that decides tau, the local steps per round of a
+training job.
 
-A site mostly serves without a job.  So its network for requests learns without one, and the network for tau is added afterwards.
-A policy's bundle decides tau if its cost model has a `job`.
-`drlctl train --site` calls `train_tau`, and `drlctl evaluate --site` calls `compare_taus`.  Both simulate the site beside the model's
-last training job (jobs/job_scenario.py).
+A site mostly serves without a job. So its network for requests learns without one, and the network
+for tau is added afterwards. A policy's bundle decides tau if its cost model has a `job`.
+`drlctl train --site` calls `train_tau`, and `drlctl evaluate --site` calls `compare_taus`. Both
+simulate the site beside the model's last training job (jobs/job_scenario.py).
 """
 
 from __future__ import annotations
@@ -36,11 +37,22 @@ if TYPE_CHECKING:
 TAU_NAME = "tau"
 """Name of the run's subfolder with the job's scenario and the results for tau."""
 MOST_EPISODES = 1024
-"""The steps that are passed to `train` are at most those of so many episodes.  This limit matters if the episodes are short."""
+"""The steps that are passed to `train` are at most those of so many episodes.
+
+This limit matters if the episodes are short.
+"""
 
 
-def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained], out: Path, progress: Progress) -> None:
-    """Add a network for tau to the bundles of a site's training, if the model has had a job.  Raises what `train` raises.
+def train_tau(
+    site: MeasuredSite,
+    training: Training,
+    results: Sequence[Trained],
+    out: Path,
+    progress: Progress,
+) -> None:
+    """Add a network for tau to the bundles of a site's training, if the model has had a job.
+
+    Raises what `train` raises.
 
     If that job cannot be simulated, the bundles keep the released network for tau.
     """
@@ -48,14 +60,23 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
 
     tau_bundle = site.policy.bundle
     if (
-        profiled := _find_scenario(site, ProfiledScenario(training.scenario, training.profile), site.job, progress, may_measure=True)
+        profiled := _find_scenario(
+            site,
+            ProfiledScenario(training.scenario, training.profile),
+            site.job,
+            progress,
+            may_measure=True,
+        )
     ) is not None:
         scenario, profile = keep_scenario(profiled, out / TAU_NAME)
         tau_bundle = train(
             scenario,
             profile,
             seed=training.seed,
-            timesteps=min(training.timesteps or choose_training_steps(scenario), MOST_EPISODES * scenario.num_requests),
+            timesteps=min(
+                training.timesteps or choose_training_steps(scenario),
+                MOST_EPISODES * scenario.num_requests,
+            ),
             decisions=training.decisions,
             out_dir=out / TAU_NAME,
             progress=progress,
@@ -69,18 +90,40 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
         save_bundle(load_bundle(Path(one.bundle)).take_tau_network(tau_bundle), Path(one.bundle))
 
 
-def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:
-    """Simulate the policy with its own taus, and with those of each tuned rule, in a subfolder of the run.  None if it decides no tau."""
+def compare_taus(
+    plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress
+) -> RunFolder | None:
+    """Simulate the policy with its own taus, and with those of each tuned rule, in a subfolder of
+    the run.
+
+    None if it decides no tau.
+    """
     bundle = load_bundle(plan.bundle)
     job = bundle.manifest.cost_model.job
     site = plan.site
-    if job is None or (profiled := _find_scenario(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
+    if (
+        job is None
+        or (
+            profiled := _find_scenario(
+                site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False
+            )
+        )
+        is None
+    ):
         return None
+
     # Evaluate a copy of the bundle that has the weights of the cost of the job's scenario.
     save_bundle(
-        bundle.replace_cost_model(replace(bundle.manifest.cost_model, objective=profiled.scenario.objective)), site.scratch / TAU_NAME
+        bundle.replace_cost_model(
+            replace(bundle.manifest.cost_model, objective=profiled.scenario.objective)
+        ),
+        site.scratch / TAU_NAME,
     )
-    rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(profiled.scenario.fit)]
+    rivals = [
+        f"{LEARNED}, {rule}"
+        for rule in TUNED_TAUS
+        if rule != "adaptive tau" or can_adapt_tau(profiled.scenario.fit)
+    ]
     folder, _ = evaluate_simulated(
         *profiled,
         bundles=[site.scratch / TAU_NAME],
@@ -97,9 +140,17 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
 
 
 def _find_scenario(
-    site: MeasuredSite, profiled: ProfiledScenario, config: JobConfig, progress: Progress, *, may_measure: bool
+    site: MeasuredSite,
+    profiled: ProfiledScenario,
+    config: JobConfig,
+    progress: Progress,
+    *,
+    may_measure: bool,
 ) -> ProfiledScenario | None:
-    """The site's scenario with the model's last job beside the requests; None if there is no job that can be simulated."""
+    """The site's scenario with the model's last job beside the requests.
+
+    The result is None if there is no job that can be simulated.
+    """
     try:
         return build_job_scenario(site.folder, profiled, config, progress, may_measure=may_measure)
     except InvalidInput as exc:

@@ -1,9 +1,12 @@
-"""Run a function on many independent inputs, the parts: one after the other, in processes of this host, or as tasks of a Ray cluster.
+"""Run a function on many independent inputs, the parts: one after the other, in processes of this
+host, or as tasks of a Ray cluster.
 
-`drlctl train` makes a part of each training seed, and `drlctl evaluate --ray` of each group of episodes.  Both call `spread`.
+`drlctl train` makes a part of each training seed, and `drlctl evaluate --ray` of each group of
+episodes. Both call `spread`.
 
-A part may have a folder for its files.  A Ray worker gets a copy of it.  Whenever the part reports progress, the files that it has
-changed since are copied to this host.  If a worker is lost, the part starts again on another one, with the files that it had then.
+A part may have a folder for its files. A Ray worker gets a copy of it. Whenever the part reports
+progress, the files that it has changed since are copied to this host. If a worker is lost, the part
+starts again on another one, with the files that it had then.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ Files = dict[str, bytes]
 POLL_S = 0.2
 """Time between two looks at the progress of the parts."""
 MAX_LOSSES = 5
-"""Number of workers that one part may lose without progress.  Then the part itself is probably the reason, for example its memory."""
+"""Number of workers that one part may lose without progress.
+
+Then the part itself is probably the reason, for example its memory.
+"""
 
 
 class Part(NamedTuple):
@@ -41,13 +47,16 @@ class Part(NamedTuple):
     name: str
     """For progress lines; may be empty if there is only one part."""
     argument: Any
-    """The function's input for this part.  It has to be picklable."""
+    """The function's input for this part. It has to be picklable."""
     folder: Path | None = None
     """Where the part writes its files; None if it writes none."""
 
 
 Function = Callable[[Part, Progress], Result]
-"""A function that runs one part and reports its progress as it goes.  It has to be importable by its name."""
+"""A function that runs one part and reports its progress as it goes.
+
+It has to be importable by its name.
+"""
 
 
 class News(NamedTuple):
@@ -70,10 +79,12 @@ def spread(
 ) -> Iterator[tuple[Part, Result]]:
     """Call the function for every part, and yield each part with its result when it is done.
 
-    `ray`: address of a Ray cluster, `auto` for the one that this host belongs to; empty for this host alone.  The part's function and
-    argument must then be importable on all its hosts.  This host alone runs one process for each processor.
+    `ray`: address of a Ray cluster, `auto` for the one that this host belongs to; empty for this
+    host alone. The part's function and argument must then be importable on all its hosts. This host
+    alone runs one process for each processor.
 
-    Raises what the function raises; InvalidInput if no cluster answers at the address, SystemFailure if a part loses worker after worker.
+    Raises what the function raises; InvalidInput if no cluster answers at the address,
+    SystemFailure if a part loses worker after worker.
     """
     shares = [0.0] * len(parts)
 
@@ -88,7 +99,11 @@ def spread(
             yield part, function(part, partial(show, index))
             shares[index] = 1.0
         return
-    with _start_ray_workers(function, ray) if ray else _start_local_workers(function, processes) as workers:
+    with (
+        _start_ray_workers(function, ray)
+        if ray
+        else _start_local_workers(function, processes) as workers
+    ):
         for index, result in _run(workers, parts, show):
             shares[index] = 1.0
             yield parts[index], result
@@ -102,13 +117,21 @@ class _Workers(NamedTuple, Generic[Result]):
     start: Callable[[int, Part], Future[Result]]
     """Begins the part with this index."""
     result: Callable[[Future[Result]], Result]
-    """The result of a part that is done.  Raises PeerLost if its process was lost, else what the function raised."""
+    """The result of a part that is done.
+
+    Raises PeerLost if its process was lost, else what the function raised.
+    """
     news: Any
     """A queue of News."""
 
 
-def _run(workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, str, float], None]) -> Iterator[tuple[int, Result]]:
-    """Keep the workers busy, and yield each part's index with its result.  A part whose worker was lost is the next to start."""
+def _run(
+    workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, str, float], None]
+) -> Iterator[tuple[int, Result]]:
+    """Keep the workers busy, and yield each part's index with its result.
+
+    A part whose worker was lost is the next to start.
+    """
     waiting = deque(range(len(parts)))
     losses = [0] * len(parts)
     running: dict[Future[Result], int] = {}
@@ -116,6 +139,7 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, 
         while waiting and len(running) < workers.capacity():
             index = waiting.popleft()
             running[workers.start(index, parts[index])] = index
+
         done, _ = wait(running, timeout=POLL_S, return_when=FIRST_COMPLETED)
         while not workers.news.empty():
             index, step, share, files = workers.news.get()
@@ -123,6 +147,7 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, 
                 _write_files(folder, files)
             losses[index] = 0
             show(index, step, share)
+
         for future in done:
             index = running.pop(future)
             try:
@@ -131,7 +156,8 @@ def _run(workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, 
                 losses[index] += 1
                 if losses[index] > MAX_LOSSES:
                     raise SystemFailure(
-                        f"{parts[index].name} lost {losses[index]} workers without progress, the last one with: {exc}"
+                        f"{parts[index].name} lost {losses[index]} workers without progress, the"
+                        f" last one with: {exc}"
                     ) from exc
                 show(index, "its worker was lost, so it goes on elsewhere", 0.0)
                 waiting.appendleft(index)
@@ -147,14 +173,20 @@ def _write_files(folder: Path, files: Files) -> None:
 
 @contextlib.contextmanager
 def _start_local_workers(function: Function[Result], capacity: int) -> Iterator[_Workers[Result]]:
-    """Processes of this host.  They work in the parts' own folders."""
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # the processes inherit it, and share the processors
+    """Processes of this host. They work in the parts' own folders."""
+    # The processes inherit it, and share the processors.
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
     context = multiprocessing.get_context("spawn")
     with context.Manager() as manager:
         news = manager.Queue()
         pool = ProcessPoolExecutor(capacity, mp_context=context)
         try:
-            yield _Workers(lambda: capacity, lambda index, part: pool.submit(_work_here, function, index, part, news), Future.result, news)
+            yield _Workers(
+                lambda: capacity,
+                lambda index, part: pool.submit(_work_here, function, index, part, news),
+                Future.result,
+                news,
+            )
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -168,7 +200,10 @@ def _work_here(function: Function[Result], index: int, part: Part, news: Any) ->
 
 @contextlib.contextmanager
 def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[Result]]:
-    """The processors of a Ray cluster.  Ray places the tasks, and this module repeats those whose worker was lost."""
+    """The processors of a Ray cluster.
+
+    Ray places the tasks, and this module repeats those whose worker was lost.
+    """
     import ray
     from ray.exceptions import RayError, RayTaskError
     from ray.util.queue import Queue
@@ -177,9 +212,12 @@ def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Wo
     try:
         ray.init(address, log_to_driver=False, logging_level=logging.ERROR)
     except (ConnectionError, RuntimeError, ValueError) as exc:
-        raise InvalidInput(f"no Ray cluster answers at {address}: {exc}; `ray start --head` starts one") from exc
+        raise InvalidInput(
+            f"no Ray cluster answers at {address}: {exc}; `ray start --head` starts one"
+        ) from exc
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-    news = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})  # here, it cannot get lost
+    # Here, it cannot get lost.
+    news = Queue(actor_options={"num_cpus": 0, "scheduling_strategy": here})
     work: Any = ray.remote(num_cpus=1, max_retries=0)(_work_there)
 
     def count_processors() -> int:  # hosts may join and leave
@@ -203,7 +241,9 @@ def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Wo
         ray.shutdown()
 
 
-def _work_there(function: Function[Result], index: int, part: Part, files: Files | None, news: Any) -> Result:
+def _work_there(
+    function: Function[Result], index: int, part: Part, files: Files | None, news: Any
+) -> Result:
     """Do a part in a temporary folder, whose files travel with the progress."""
     if files is None:
         return _work_here(function, index, part, news)
@@ -222,7 +262,9 @@ def _work_there(function: Function[Result], index: int, part: Part, files: Files
 
 
 def _read_changed_files(folder: Path, seen: dict[str, tuple[int, int]]) -> Files:
-    """The files below the folder that are not in `seen`, which maps names to times and sizes and is updated."""
+    """The files below the folder that are not in `seen`, which maps names to times and sizes and is
+    updated.
+    """
     changed = {}
     for path in sorted(path for path in folder.rglob("*") if path.is_file()):
         name = str(path.relative_to(folder))

@@ -41,9 +41,11 @@ class TaskBaselines(NamedTuple):
 
 
 def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
-    """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md), in the compiled simulator.
+    """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md), in the
+    compiled simulator.
 
-    `act` maps the observations of all episodes, float32 [200, S], to their actions, int [200]. It is called once for each step.
+    `act` maps the observations of all episodes, float32 [200, S], to their actions, int [200]. It
+    is called once for each step.
     Raises InvalidInput for an unknown task, and InvalidDecision for invalid actions.
     """
     env = make_task_vec(len(TEST_SEEDS), task_id=task_id, split="test", shaping=False, pool_size=1)
@@ -62,23 +64,35 @@ def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
 
 
 def score_baselines(task_id: str) -> TaskBaselines:
-    """Score the baselines with the task's actions. The reference is tuned on other episodes, which takes some seconds.
+    """Score the baselines with the task's actions.
 
-    For requests, it is `queue-price-tuned`. For tau, it is the best of the tuned rules, and greedy keeps the first tau.
+    The reference is tuned on other episodes, which takes some seconds.
+
+    For requests, it is `queue-price-tuned`. For tau, it is the best of the tuned rules, and greedy
+    keeps the first tau.
     """
     scenario, profile, decisions = load_task(task_id)
-    episodes = HeldOut(scenario, profile, decisions, len(TEST_SEEDS), split="test", first_seed=TEST_SEEDS[0])
+    episodes = HeldOut(
+        scenario, profile, decisions, len(TEST_SEEDS), split="test", first_seed=TEST_SEEDS[0]
+    )
     known = build_cost_model(profile, scenario, decisions)  # from the validation split
     greedy = episodes.evaluate_policy(Greedy(known))
 
     if known.job is None:
         reference = episodes.evaluate_policy(tune_queue_price(scenario, profile, known))
     else:
-        reference = episodes.evaluate_policy(Greedy(known), tau=TauTuner(scenario, profile).tune_best_reactive())
+        reference = episodes.evaluate_policy(
+            Greedy(known), tau=TauTuner(scenario, profile).tune_best_reactive()
+        )
 
     offset = _price_initial_loss(known) / scenario.num_requests
-    constants = [score_task(task_id, partial(_repeat, action)) for action in range(get_task(task_id).num_actions)]
-    return TaskBaselines(reference + offset, greedy + offset, min(constants, key=attrgetter("cost")).episode_costs)
+    constants = [
+        score_task(task_id, partial(_repeat, action))
+        for action in range(get_task(task_id).num_actions)
+    ]
+    return TaskBaselines(
+        reference + offset, greedy + offset, min(constants, key=attrgetter("cost")).episode_costs
+    )
 
 
 def _repeat(action: int, observations: FloatArray) -> Any:
@@ -86,7 +100,10 @@ def _repeat(action: int, observations: FloatArray) -> Any:
 
 
 def _price_initial_loss(cost_model: CostModel) -> float:
-    """A return has the drop of a job's loss. With this added, a cost has the final loss instead, so that percentages make sense."""
+    """A return has the drop of a job's loss.
+
+    With this added, a cost has the final loss instead, so that percentages make sense.
+    """
     if cost_model.job is None:
         return 0.0
     return cost_model.objective.loss_drop * cost_model.job.initial_loss

@@ -1,7 +1,7 @@
 """Work arrays that are reused between calls, one set for each number of states.
 
-The predictor works on a batch of N observations, called states.  It runs for each request, so it avoids
-allocating arrays.  `BySize` keeps its arrays for each N.
+The predictor works on a batch of N observations, called states. It runs for each request, so it
+avoids allocating arrays. `BySize` keeps its arrays for each N.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ KEPT_SIZES = 4
 
 
 class BySize(dict[int, T]):
-    """Buffers by number of states, created at first use.  Only the `KEPT_SIZES` newest are kept."""
+    """Buffers by number of states, created at first use. Only the `KEPT_SIZES` newest are kept."""
 
     def __init__(self, make: Callable[[int], T]) -> None:
         self._make = make

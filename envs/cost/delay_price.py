@@ -1,15 +1,18 @@
 """The price of the time that later requests wait because of a decision.
 
-A request that waits is slower, and may have to take a worse decision.  It seldom misses its deadline, because it can go elsewhere.
-So the price of a second grows only with the root of the price of a miss, and with the number of requests that will meet the backlog.
+A request that waits is slower, and may have to take a worse decision. It seldom misses its
+deadline, because it can go elsewhere. So the price of a second grows only with the root of the
+price of a miss, and with the number of requests that will meet the backlog.
 
-The device is the last resort of every request.  So its price grows with the full price of a miss as its backlog nears the deadline.
-The prices of device and edge have upper limits, so that an overloaded machine still computes requests that would otherwise be missed.
+The device is the last resort of every request. So its price grows with the full price of a miss as
+its backlog nears the deadline. The prices of device and edge have upper limits, so that an
+overloaded machine still computes requests that would otherwise be missed.
 
-In shapes, D is the number of decisions and N that of requests.
-The constants were fitted to the cost of the queue price in 110 simulated scenarios, 25 of them on measured uplinks.
+In shapes, D is the number of decisions and N that of requests. The constants were fitted to the
+cost of the queue price in 110 simulated scenarios, 25 of them on measured uplinks.
 
-`Predictor.compute_queue_cost` adds this price to the predicted cost, for the heuristic "queue price".
+`Predictor.compute_queue_cost` adds this price to the predicted cost, for the heuristic "queue
+price".
 """
 
 from __future__ import annotations
@@ -25,21 +28,31 @@ from drlctl.envs.observation_batch import FloatArray
 OF_LATENCY = 1 / 3
 """Share of the price of latency."""
 OF_WORSE_PREDICTION, LEAST_WORSE_PREDICTION = 0.2, 0.03
-"""A delay of one deadline costs OF_WORSE_PREDICTION times the geometric mean of the prices of a miss and of a slow, wrong prediction.
-The price of that answer includes the share LEAST_WORSE_PREDICTION of a miss."""
+"""A delay of one deadline costs OF_WORSE_PREDICTION times the geometric mean of the prices of a
+miss and of a slow, wrong prediction. The price of that answer includes the share
+LEAST_WORSE_PREDICTION of a miss.
+"""
 PER_ARRIVAL, MOST_ARRIVALS = 0.7, 1000.0
-"""That cost grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.  The limit keeps it finite in float32."""
+"""That cost grows by PER_ARRIVAL for each request that arrives while the present backlog lasts.
+
+The limit keeps it finite in float32.
+"""
 OF_FULL_DEVICE = 0.3
 """Misses for a delay of one deadline on a device whose backlog reaches the deadline."""
 OF_SAVING = 0.45
-"""Highest price of a machine's time, as a share of the cost that its best decision saves in that time against a miss."""
+"""Highest price of a machine's time, as a share of the cost that its best decision saves in that
+time against a miss.
+"""
 SHORTEST_S = 1e-3
 _BACKLOGS = np.array([INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")])
 """The rows of `Inputs` with the backlogs of device, uplink and edge, in seconds."""
 
 
 def price_delay(
-    objective: Objective, per_miss: float | FloatArray, deadline_s: FloatArray, num_arriving: float | FloatArray = 0.0
+    objective: Objective,
+    per_miss: float | FloatArray,
+    deadline_s: FloatArray,
+    num_arriving: float | FloatArray = 0.0,
 ) -> FloatArray:
     """[N] the price of a second that another request waits.
 
@@ -47,43 +60,87 @@ def price_delay(
     `num_arriving`: the number of requests that arrive while the present backlog lasts.
     """
     deadline_s = np.maximum(deadline_s, SHORTEST_S)
-    slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_PREDICTION * per_miss)
+    slow_and_wrong = objective.latency_per_s * deadline_s + (
+        objective.error + LEAST_WORSE_PREDICTION * per_miss
+    )
     of_worse_prediction = OF_WORSE_PREDICTION * np.sqrt(per_miss * slow_and_wrong) / deadline_s
-    return OF_LATENCY * objective.latency_per_s + of_worse_prediction * (1 + PER_ARRIVAL * num_arriving)
+    return OF_LATENCY * objective.latency_per_s + of_worse_prediction * (
+        1 + PER_ARRIVAL * num_arriving
+    )
 
 
 class DelayPrice:
-    """Prices of a cost model's D decisions.  `is_local` [D]: whether a decision stays on the device."""
+    """Prices of a cost model's D decisions.
 
-    def __init__(self, cost_model: CostModel, is_local: npt.NDArray[np.bool_], dtype: npt.DTypeLike) -> None:
+    `is_local` [D]: whether a decision stays on the device.
+    """
+
+    def __init__(
+        self, cost_model: CostModel, is_local: npt.NDArray[np.bool_], dtype: npt.DTypeLike
+    ) -> None:
         self._objective = objective = cost_model.objective
         self._device_s = cost_model.mean("device_s").astype(dtype)[:, None]
         self._load_factor = cost_model.cores("device").load_factor
         """Seconds by which the device's backlog grows with each second of a request's work."""
-        on_edge = np.array([decision.cuts == (0, cost_model.exit_ends[decision.exit]) for decision in cost_model.decisions])
-        saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
+        on_edge = np.array(
+            [
+                decision.cuts == (0, cost_model.exit_ends[decision.exit])
+                for decision in cost_model.decisions
+            ]
+        )
+        saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean(
+            "expected_error"
+        )
         self._limits = []
-        """For device and edge: the queue's index and all decisions' times there. Then, for the decisions that compute only there,
-        their times and what they save against a miss."""
-        if cost_model.always_starts_on_device:
-            is_local = np.ones_like(is_local)  # under a privacy limit, the device's time also enables every offload
-        for queue, times_s, is_whole in ((0, self._device_s, is_local), (2, cost_model.mean("edge_s").astype(dtype)[:, None], on_edge)):
-            if is_whole.any():
-                self._limits.append((queue, times_s, np.maximum(times_s[is_whole], SHORTEST_S**2), saved[is_whole].astype(dtype)[:, None]))
+        """For device and edge: the queue's index and all decisions' times there.
 
-    def price_imposed(self, state: Inputs, imposed_s: FloatArray, factors: FloatArray, goal_price: float | FloatArray) -> FloatArray:
+        Then, for the decisions that compute only there,
+        their times and what they save against a miss.
+        """
+        if cost_model.always_starts_on_device:
+            # Under a privacy limit, the device's time also enables every offload.
+            is_local = np.ones_like(is_local)
+        for queue, times_s, is_whole in (
+            (0, self._device_s, is_local),
+            (2, cost_model.mean("edge_s").astype(dtype)[:, None], on_edge),
+        ):
+            if is_whole.any():
+                self._limits.append(
+                    (
+                        queue,
+                        times_s,
+                        np.maximum(times_s[is_whole], SHORTEST_S**2),
+                        saved[is_whole].astype(dtype)[:, None],
+                    )
+                )
+
+    def price_imposed(
+        self,
+        state: Inputs,
+        imposed_s: FloatArray,
+        factors: FloatArray,
+        goal_price: float | FloatArray,
+    ) -> FloatArray:
         """[D, N] the price of the delays `imposed_s` [3, D, N] on device, uplink and edge.
 
-        `factors` [3, N] or [3, 1] multiply the three prices.  `goal_price` is added to the weight of a miss.
+        `factors` [3, N] or [3, 1] multiply the three prices. `goal_price` is added to the weight of
+        a miss.
         """
         per_miss = self._objective.miss + self._objective.error + goal_price
         deadline_s = np.maximum(state.deadline_s, SHORTEST_S)
         backlogs_s = state.rows.take(_BACKLOGS, axis=0)
         num_arriving = np.minimum(backlogs_s / state.mean_gap_s, MOST_ARRIVALS)
         per_s = factors * price_delay(self._objective, per_miss, deadline_s, num_arriving)
-        # [D, N] the device's backlog with this request's work, as a share of the deadline.  "device_time" is the device's time factor.
-        fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state.device_time)) / deadline_s, 1.0)
-        of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
+
+        # [D, N] the device's backlog with this request's work, as a share of the deadline.
+        # "device_time" is the device's time factor.
+        fullness = np.minimum(
+            (backlogs_s[0] + self._device_s * (self._load_factor * state.device_time)) / deadline_s,
+            1.0,
+        )
+        of_device = imposed_s[0] * (
+            per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s)
+        )
         prices: list[FloatArray] = [of_device, imposed_s[1] * per_s[1], imposed_s[2] * per_s[2]]
         for queue, times_s, whole_s, saved in self._limits:
             saved_per_s = np.maximum.reduce((saved + goal_price) / whole_s)

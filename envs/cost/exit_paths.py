@@ -1,20 +1,22 @@
 """Exit paths of a decision: the exits at which its requests can leave, with their shares and costs.
 
-A network is a chain of stages.  An exit is a place after a stage at which a head, the exit's own output layers, can give the prediction.
-With early exit, a request leaves at the first exit that is confident enough.
-A split is a part of the profile's examples, such as "validation".
+A network is a chain of stages. An exit is a place after a stage at which a head, the exit's own
+output layers, can give the prediction. With early exit, a request leaves at the first exit that is
+confident enough. A split is a part of the profile's examples, such as "validation".
 
-A decision without early exit has one exit path.  With early exit it has one for each exit up to its own.  With cuts (p, q), a request
-that leaves at an exit after n stages uses
+A decision without early exit has one exit path. With early exit it has one for each exit up to its
+own. With cuts (p, q), a request that leaves at an exit after n stages uses
 
     device [0, min(p, n))    uplink if n > p    edge [p, min(q, n))    wan if n > q    cloud [q, n)
 
-and the heads of all exits on the way.  So an exit path is predicted, simulated and charged like a decision without early exit.
+and the heads of all exits on the way. So an exit path is predicted, simulated and charged like a
+decision without early exit.
 
 A cascade has two exit paths: its first step alone, and that step followed by the escalation.
 
-Two simplifications: the exit of each example is the one measured without a codec, although a lossy codec changes the confidence.  If a
-lossy codec is used on both links, a prediction counts as right if it is right with the codec on each link alone.
+Two simplifications: the exit of each example is the one measured without a codec, although a lossy
+codec changes the confidence. If a lossy codec is used on both links, a prediction counts as right
+if it is right with the codec on each link alone.
 """
 
 from __future__ import annotations
@@ -57,17 +59,34 @@ FACTS = ExitPath._fields[2:]
 """Fields from which costs are computed."""
 
 
-def list_exit_paths(profile: Profile, decision: Decision, split: str, agreement: float = DEFAULT_AGREEMENT) -> list[ExitPath]:
-    """The exit paths of a decision, by rising exit.  Their shares sum to 1, and some may be 0. `agreement`: the target of a cascade."""
+def list_exit_paths(
+    profile: Profile, decision: Decision, split: str, agreement: float = DEFAULT_AGREEMENT
+) -> list[ExitPath]:
+    """The exit paths of a decision, by rising exit.
+
+    Their shares sum to 1, and some may be 0. `agreement`: the target of a cascade.
+    """
     if decision.first is not None:
-        return _list_cascade_paths(profile, decision, split, find_escalations(profile, decision.first, split, agreement))
+        return _list_cascade_paths(
+            profile, decision, split, find_escalations(profile, decision.first, split, agreement)
+        )
     if not decision.early_exit:
         return [_build_exit_path(profile, decision, decision.exit, split, 1.0, None)]
+
     taken = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
     exit_paths = []
     for exit in range(decision.exit + 1):
         leaves = taken == exit
-        exit_paths.append(_build_exit_path(profile, decision, exit, split, float(leaves.mean()), leaves if leaves.any() else None))
+        exit_paths.append(
+            _build_exit_path(
+                profile,
+                decision,
+                exit,
+                split,
+                float(leaves.mean()),
+                leaves if leaves.any() else None,
+            )
+        )
     return exit_paths
 
 
@@ -76,14 +95,20 @@ def split_cascade(decision: Decision, exit_ends: Sequence[int]) -> tuple[Decisio
     assert decision.first is not None
     variant, exit = decision.first
     end = exit_ends[exit]
-    return Decision(model=decision.model, variant=variant, cuts=(end, end), exit=exit), replace(decision, first=None)
+    return Decision(model=decision.model, variant=variant, cuts=(end, end), exit=exit), replace(
+        decision, first=None
+    )
 
 
-def find_escalations(profile: Profile, first: tuple[str, int], split: str, agreement: float) -> np.ndarray:
+def find_escalations(
+    profile: Profile, first: tuple[str, int], split: str, agreement: float
+) -> np.ndarray:
     """bool [examples]: those of the split for which this first step of a cascade is too risky."""
     variant, exit = first
     checks = profile.variants[variant].checks
-    escalates: np.ndarray = np.abs(checks[split][exit]) < _find_min_margin(checks["validation"][exit], agreement)
+    escalates: np.ndarray = np.abs(checks[split][exit]) < _find_min_margin(
+        checks["validation"][exit], agreement
+    )
     return escalates
 
 
@@ -92,17 +117,33 @@ def _find_min_margin(checks: tuple[float, ...], agreement: float) -> float:
     return calibrate(thin_checks(checks), agreement).min_margin
 
 
-def _list_cascade_paths(profile: Profile, decision: Decision, split: str, escalates: np.ndarray) -> list[ExitPath]:
+def _list_cascade_paths(
+    profile: Profile, decision: Decision, split: str, escalates: np.ndarray
+) -> list[ExitPath]:
     first, second = (
-        _build_exit_path(profile, step, step.exit, split, float(ends.mean()), ends if ends.any() else None)
-        for step, ends in zip(split_cascade(decision, profile.exit_ends), (~escalates, escalates), strict=True)
+        _build_exit_path(
+            profile, step, step.exit, split, float(ends.mean()), ends if ends.any() else None
+        )
+        for step, ends in zip(
+            split_cascade(decision, profile.exit_ends), (~escalates, escalates), strict=True
+        )
     )
     device_bytes = 0.0 if second.device_s else first.memory_bytes
-    return [first, second._replace(device_s=first.device_s + second.device_s, memory_bytes=second.memory_bytes + device_bytes)]
+    return [
+        first,
+        second._replace(
+            device_s=first.device_s + second.device_s,
+            memory_bytes=second.memory_bytes + device_bytes,
+        ),
+    ]
 
 
-def find_correct_predictions(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
-    """bool [examples]: whether the prediction is right for each example of the split if the request leaves at `exit`."""
+def find_correct_predictions(
+    profile: Profile, decision: Decision, exit: int, split: str
+) -> np.ndarray:
+    """bool [examples]: whether the prediction is right for each example of the split if the request
+    leaves at `exit`.
+    """
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
     right = read_bits(variant.correct[split][exit])
@@ -114,13 +155,22 @@ def find_correct_predictions(profile: Profile, decision: Decision, exit: int, sp
 
 
 def find_decoding_tier(decision: Decision) -> int:
-    """The index of the tier that decodes an image file: the first that computes, or with an image codec the device."""
+    """The index of the tier that decodes an image file: the first that computes, or with an image
+    codec the device.
+    """
     if is_for_images(decision.codec):
         return 0
     return decision.cuts.count(0)
 
 
-def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
+def _build_exit_path(
+    profile: Profile,
+    decision: Decision,
+    exit: int,
+    split: str,
+    share: float,
+    leaves: np.ndarray | None,
+) -> ExitPath:
     """`leaves`: bool [examples], those that leave at `exit`; None for all."""
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
@@ -130,11 +180,17 @@ def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str
     for head in range(exit + 1) if decision.early_exit else [exit]:
         tier = _find_head_tier(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
-    # A backend computes only whole models, so a part of the model has a further time factor.  Codecs do not have it.
+
+    # A backend computes only whole models, so a part of the model has a further time factor. Codecs
+    # do not have it.
     for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, p, q, end, split)):
-        seconds[tier] *= profile.find_parts_factor(TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit)
+        seconds[tier] *= profile.find_parts_factor(
+            TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit
+        )
         seconds[tier] += codec_s
-    used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]  # encoding alone counts too
+
+    # Encoding alone counts too.
+    used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]
     return ExitPath(
         exit,
         share,
@@ -145,7 +201,13 @@ def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str
         _estimate_bytes(profile, decision, q, split) if q < end else 0.0,
         _compute_error(profile, decision, exit, split, leaves),
         variant.leakage[p] if p < end else 0.0,
-        float(sum(profile.memory_bytes.get(tier, 0) for tier, uses in zip(TIERS, used, strict=True) if uses)),
+        float(
+            sum(
+                profile.memory_bytes.get(tier, 0)
+                for tier, uses in zip(TIERS, used, strict=True)
+                if uses
+            )
+        ),
     )
 
 
@@ -154,8 +216,13 @@ def _find_head_tier(bounds: tuple[int, int, int, int], end: int) -> int:
     return next(index for index in range(len(TIERS)) if bounds[index] < end <= bounds[index + 1])
 
 
-def _estimate_codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, split: str) -> list[float]:
-    """Seconds of encoding and decoding on each tier.  Image files have the mean size of the split's files."""
+def _estimate_codec_s(
+    profile: Profile, decision: Decision, p: int, q: int, end: int, split: str
+) -> list[float]:
+    """Seconds of encoding and decoding on each tier.
+
+    Image files have the mean size of the split's files.
+    """
     seconds = [0.0, 0.0, 0.0]
     codec = profile.variants[decision.variant].codecs.get(decision.codec)
     if codec is not None and p < end:
@@ -177,10 +244,14 @@ def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) 
     codec = decision.codec
     if cut == 0 and profile.files is not None and not is_for_images(codec):
         return HEADER_BYTES + profile.files.compute_mean_bytes(split)
-    return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])
+    return float(
+        variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut]
+    )
 
 
-def _compute_error(profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None) -> float:
+def _compute_error(
+    profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None
+) -> float:
     if leaves is None and not decision.early_exit and decision.codec == "identity":
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
     right = find_correct_predictions(profile, decision, exit, split)

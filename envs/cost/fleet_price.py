@@ -1,21 +1,27 @@
-"""The part of the queue price for devices that share servers.  Without it, all devices use the server whose last report looked best.
+"""The part of the queue price for devices that share servers.
+
+Without it, all devices use the server whose last report looked best.
 
 For the edge, the wan and the cloud, a decision pays
 
     price of a second * time that it occupies this resource * jobs of other devices there * factor
 
-because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/core/peers/contention.py).
-So a price rises until enough devices go elsewhere.
+because those jobs, and the ones that follow them, wait that much longer. Servers report the jobs
+(runtime/core/peers/contention.py). So a price rises until enough devices go elsewhere.
 
-Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
-A crowd is a large number of requests from other devices.  In a crowd, a decision pays more for the edge's queue, and keeps a wider margin.
-The risk of a miss is highest when a crowd starts at once, so a device's first requests pay most for that risk.
+Between two reports, other devices add work that this one does not know of. So a decision also pays
+for the risk of a miss. A crowd is a large number of requests from other devices. In a crowd, a
+decision pays more for the edge's queue, and keeps a wider margin. The risk of a miss is highest
+when a crowd starts at once, so a device's first requests pay most for that risk.
 
-Arrays have a column for each of N observations (`RawState`).  `factors` has five rows, the fields of FleetFactors: the factors of edge,
-wan and cloud, the margin, and the extra margin of the first requests.  A margin is a share of the deadline that a request should leave
-unused.  `RawState.contention` has the other devices' jobs, their number, and this device's requests so far; None stands for no others.
+Arrays have a column for each of N observations (`RawState`). `factors` has five rows, the fields of
+FleetFactors: the factors of edge, wan and cloud, the margin, and the extra margin of the first
+requests. A margin is a share of the deadline that a request should leave unused.
+`RawState.contention` has the other devices' jobs, their number, and this device's requests so far;
+None stands for no others.
 
-Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
+Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects",
+Communications of the ACM 1985.
 """
 
 from __future__ import annotations
@@ -26,47 +32,86 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, compute_machine_factors
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.observation_batch import NUM_OTHERS, NUM_REQUESTS, OTHERS_JOBS, FloatArray, RawState
+from drlctl.envs.observation_batch import (
+    NUM_OTHERS,
+    NUM_REQUESTS,
+    OTHERS_JOBS,
+    FloatArray,
+    RawState,
+)
 from drlctl.envs.scenario import FleetFactors
 from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
-"""Number of other devices' requests within one deadline at which the extra prices of a crowd reach half their maximum."""
+"""Number of other devices' requests within one deadline at which the extra prices of a crowd reach
+half their maximum.
+"""
 CROWD_QUEUE_FACTORS = (0.0, 0.0, 9.0)
-"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these multiples of themselves."""
+"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these
+multiples of themselves.
+"""
 CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.15, 4.0
-"""The two margins of FleetFactors rise by these times the square of the crowd.  All these constants were fitted to simulated fleets."""
+"""The two margins of FleetFactors rise by these times the square of the crowd.
+
+All these constants were fitted to simulated fleets.
+"""
 FIRST_REQUESTS = 10.0
-"""Number of requests over which the extra margin of a device's first requests falls by a factor of e."""
+"""Number of requests over which the extra margin of a device's first requests falls by a factor of
+e.
+"""
 _NO_MARGIN_S = 1e-9
 _USUAL_FACTORS = FleetFactors()
 
 
 def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
-    """[N] the crowd level, from 0 for a lone device to 1 for an endless crowd.  Assumes that all devices have this one's request rate."""
+    """[N] the crowd level, from 0 for a lone device to 1 for an endless crowd.
+
+    Assumes that all devices have this one's request rate.
+    """
     if raw.contention is None:
         return np.zeros(len(raw))
-    own_per_s = np.maximum(np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S))
-    squared = (np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD) ** 2
+    own_per_s = np.maximum(
+        np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S)
+    )
+    squared = (
+        np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD
+    ) ** 2
     return squared / (1 + squared)
 
 
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
-    """[N] the safety margin as a share of the deadline; 0 without other devices.  `crowd` is from `estimate_crowd`."""
-    first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
-    return ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
+    """[N] the safety margin as a share of the deadline; 0 without other devices.
+
+    `crowd` is from `estimate_crowd`.
+    """
+    first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp(
+        (1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS
+    )
+    return ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(
+        crowd.dtype
+    )
 
 
 class FleetPrice:
-    """Prices of a cost model's D decisions.  `factors` [5, N] or [5, 1] are the fields of FleetFactors."""
+    """Prices of a cost model's D decisions.
+
+    `factors` [5, N] or [5, 1] are the fields of FleetFactors.
+    """
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         self._cost_model = cost_model
-        edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
+        edge_s, cloud_s = (
+            cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor
+            for tier in ("edge", "cloud")
+        )
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
-        """[D, 3] what each decision occupies: seconds of the edge, bytes on the wan, and seconds of the cloud."""
+        """[D, 3] what each decision occupies: seconds of the edge, bytes on the wan, and seconds of
+        the cloud.
+        """
         self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
-        self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or _USUAL_FACTORS), dtype)[:, None]
+        self.factors = np.array(
+            msgspec.structs.astuple(cost_model.fleet_factors or _USUAL_FACTORS), dtype
+        )[:, None]
         """[5, 1] the cost model's fleet factors, or the default ones."""
 
     def estimate_lost_s(self, raw: RawState, factors: FloatArray) -> FloatArray:
@@ -75,17 +120,26 @@ class FleetPrice:
             jobs = np.zeros((3, len(raw)))
         else:
             jobs = np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)
-        # The rows are edge, wan and cloud.  The wan's demands are bytes, so its row is divided by the rate.
+
+        # The rows are edge, wan and cloud. The wan's demands are bytes, so its row is divided by
+        # the rate.
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
-        if raw.machines is not None:  # an edge that is slower or has fewer cores than the usual one is occupied for longer
+
+        # An edge that is slower or has fewer cores than the usual one is occupied for longer.
+        if raw.machines is not None:
             jobs[0] *= compute_machine_factors(self._cost_model, raw.machines)[2]
         if raw.input_scale is not None:
             jobs *= raw.input_scale
         return self._demands @ jobs.astype(self._demands.dtype)
 
-    def estimate_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
-        """[D, N] the probability of a miss that an offloaded request has beyond the predicted one, `miss`.  `margin` is [N].
+    def estimate_risk(
+        self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray
+    ) -> FloatArray:
+        """[D, N] the probability of a miss that an offloaded request has beyond the predicted one,
+        `miss`.
+
+        `margin` is [N].
 
         It is a half at the deadline, and falls by a factor of e with each margin before it.
         """

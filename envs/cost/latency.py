@@ -1,11 +1,13 @@
 """The linear terms of a request's latency, as a matrix product of coefficients and states.
 
-`build_linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs` has the rows of N states.
-Their product gives every term for every exit path in every state.  `envs/cost/predictor.py` computes latencies from these terms.
+`build_linear_terms` has the coefficients of V exit paths (envs/cost/exit_paths.py), and `Inputs`
+has the rows of N states. Their product gives every term for every exit path in every state.
+`envs/cost/predictor.py` computes latencies from these terms.
 
-For example, the term `uplink_s` is bytes / rate.  Its coefficient is the exit path's bytes, and its input row is `uplink_inverse_rate`, 1 / rate.
-The builders write such a formula as `column[fact] * row[input]`.  A `column` has a fact of each exit path, [V, 1].  A `row` is the
-unit vector of an input, [COLUMNS].  So their product is a matrix of coefficients, [V, COLUMNS].
+For example, the term `uplink_s` is bytes / rate. Its coefficient is the exit path's bytes, and its
+input row is `uplink_inverse_rate`, 1 / rate. The builders write such a formula as
+`column[fact] * row[input]`. A `column` has a fact of each exit path, [V, 1]. A `row` is the unit
+vector of an input, [COLUMNS]. So their product is a matrix of coefficients, [V, COLUMNS].
 """
 
 from __future__ import annotations
@@ -37,7 +39,9 @@ INPUTS = {
     "arrivals_uplink": "arrival_rate_per_s * uplink_inverse_rate * uplink_queue",
     "arrivals_inverse_rate": "arrival_rate_per_s * uplink_inverse_rate^2",
     "wan_queue": "seconds until the outstanding bytes have been sent on the wan",
-    "uplink_queue": "the same for the uplink, plus the time by which its next acknowledgement is late",
+    "uplink_queue": (
+        "the same for the uplink, plus the time by which its next acknowledgement is late"
+    ),
     "uplink_inverse_rate": "seconds per byte",
     "wan_inverse_rate": "seconds per byte",
     "cloud_left": "the cloud's expected backlog",
@@ -49,9 +53,12 @@ INPUTS = {
     "log_mean_gap": "ln(seconds)",
     "log_recent_gap": "ln(seconds)",
 }
-"""Rows of `Inputs` and their meanings.  The order matters, because `Inputs.fill` computes adjacent rows in one operation.
+"""Rows of `Inputs` and their meanings.
 
-The rows that multiply a request's own compute time or bytes also include its `input_scale`."""
+The order matters, because `Inputs.fill` computes adjacent rows in one operation.
+
+The rows that multiply a request's own compute time or bytes also include its `input_scale`.
+"""
 INPUT = {name: index for index, name in enumerate(INPUTS)}
 
 COLUMNS = tuple(INPUTS)[: INPUT["wan_delay_s"] + 1]
@@ -67,7 +74,10 @@ LINEAR = (
 MIN_RATE_BYTES_PER_S = 1.0
 """Lower limit of estimated link rates, as in runtime/transport/link_rates.py."""
 MAX_SECONDS, MAX_BYTES, MAX_RATE, MAX_COUNT = 1e4, 1e12, 1e12, 1e4
-"""Upper limits of the raw fields, which keep products finite in float32.  MAX_COUNT also limits arrivals per second."""
+"""Upper limits of the raw fields, which keep products finite in float32.
+
+MAX_COUNT also limits arrivals per second.
+"""
 
 _Columns = Mapping[str, FloatArray]
 
@@ -95,7 +105,8 @@ def _build_limits() -> tuple[FloatArray, FloatArray]:
 class Inputs:
     """The rows INPUTS for N states, in buffers that `fill` overwrites.
 
-    `fill` also sets the most used rows as attributes.  With N = 1 these are scalars, on which numpy is several times faster.
+    `fill` also sets the most used rows as attributes. With N = 1 these are scalars, on which numpy
+    is several times faster.
     """
 
     def __init__(self, num: int, dtype: npt.DTypeLike) -> None:
@@ -106,13 +117,17 @@ class Inputs:
         self._low = np.repeat(low, num, axis=1).astype(dtype)
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
-        # The arrays below are views of `rows`.  They are made once, because `fill` runs for every decision.
+
+        # The arrays below are views of `rows`. They are made once, because `fill` runs for every
+        # decision.
         self._values = self.rows[:, 0] if num == 1 else self.rows
         self._times = self._slice_rows("cloud_time", "device_time")
         self._scaled = self._slice_rows("squared_edge", "arrivals_inverse_rate")
         self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_factors = False
-        """Whether the states of the last `fill` have machines or input sizes that differ from the cost model's."""
+        """Whether the states of the last `fill` have machines or input sizes that differ from the
+        cost model's.
+        """
         self.pressure: FloatArray | None = None
         """`RawState.pressure` of the last `fill`."""
         self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
@@ -131,7 +146,9 @@ class Inputs:
         self._edge_then_device = self._slice_rows("edge_left", "device_backlog_s")
         self._arrivals_edge_then_device = self._slice_rows("arrivals_edge", "arrivals_device")
         self._queue_then_inverse_rate = self._slice_rows("uplink_queue", "uplink_inverse_rate")
-        self._arrivals_queue_then_inverse_rate = self._slice_rows("arrivals_uplink", "arrivals_inverse_rate")
+        self._arrivals_queue_then_inverse_rate = self._slice_rows(
+            "arrivals_uplink", "arrivals_inverse_rate"
+        )
         self._uplink_queue = self["uplink_queue"]
         self._overdue = self["uplink_overdue_s"]
         self._means = self._slice_rows("mean_uplink_rate_bytes_per_s", "recent_gap_s")
@@ -141,7 +158,8 @@ class Inputs:
         """Compute the rows from N raw states."""
         np.minimum(raw.matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
-        # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's backlog.
+        # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's
+        # backlog.
         self._left[...] = self._backlogs
         np.sign(self._three_backlogs, out=self._busy)
         np.reciprocal(self._rates, out=self._inverse_rates)
@@ -149,24 +167,35 @@ class Inputs:
         np.add(self._uplink_queue, self._overdue, out=self._uplink_queue)
         np.multiply(self._edge_then_device, self._arrivals, out=self._arrivals_edge_then_device)
         np.multiply(self._arrivals, self._uplink_inverse_rate, out=self._scratch)
-        np.multiply(self._queue_then_inverse_rate, self._scratch, out=self._arrivals_queue_then_inverse_rate)
+        np.multiply(
+            self._queue_then_inverse_rate, self._scratch, out=self._arrivals_queue_then_inverse_rate
+        )
         np.log(self._rates, out=self._log_rates)
         np.log(self._means, out=self._log_means)
         self._squared[...] = self._arrivals
         if self.has_factors:  # the last call has left its time factors here
             self._times[:] = 1.0
+
         self.has_factors = raw.machines is not None or raw.input_scale is not None
         if raw.machines is not None:
-            # Each of these pairs of rows is (edge, device).  `factors` has their time factors, and then their load factors.
+            # Each of these pairs of rows is (edge, device). `factors` has their time factors, and
+            # then their load factors.
             factors = compute_machine_factors(cost_model, raw.machines)
             self._times[1:] = factors[:2]
             self._busy *= self._times
             self._arrivals_edge_then_device *= factors[2:]
             self._squared *= factors[2:] ** 2
         if raw.input_scale is not None:
-            # The last two are also part of `_scaled`, because they multiply the square of a time or a size.
-            for rows in (self._scaled, self._inverse_rates, self._squared, self["arrivals_inverse_rate"]):
+            # The last two are also part of `_scaled`, because they multiply the square of a time or
+            # a size.
+            for rows in (
+                self._scaled,
+                self._inverse_rates,
+                self._squared,
+                self["arrivals_inverse_rate"],
+            ):
                 np.multiply(rows, raw.input_scale, out=rows)
+
         self.pressure = raw.pressure
         self.deadline_s = self._values[INPUT["deadline_s"]]
         self.waited_s = self._values[INPUT["waited_s"]]
@@ -186,7 +215,8 @@ class Inputs:
 
 
 def compute_machine_factors(cost_model: CostModel, machines: FloatArray) -> FloatArray:
-    """[4, N]: the time factors of edge and device, then their load factors, from `RawState.machines`.
+    """[4, N]: the time factors of edge and device, then their load factors, from
+    `RawState.machines`.
 
     A request adds its load factor times as much to a node's backlog as the cost model says.
     """
@@ -199,31 +229,39 @@ def compute_machine_factors(cost_model: CostModel, machines: FloatArray) -> Floa
 def build_linear_terms(cost_model: CostModel) -> FloatArray:
     """Coefficients of COLUMNS, float64 [LINEAR, V, COLUMNS].
 
-    x_late        backlog of queue x (device, uplink, edge, wan, cloud) minus the time at which the request would reach it without
-                  waiting; 0 if the exit path does not use x
+    x_late        backlog of queue x (device, uplink, edge, wan, cloud) minus the time at which the
+                  request would reach it without waiting; 0 if the exit path does not use x
     latency_s     latency without waiting
     uplink_s      sending time on the uplink; wan_s likewise
-    x_imposed     arrival rate * ((queue + s)^2 - queue^2) / 2, where s is the time that the request occupies x: how much longer later
-                  requests wait in total, if all of them use x.  One that arrives t seconds from now finds queue + s - t seconds of work
-                  in place of queue - t, or of none
+    x_imposed     arrival rate * ((queue + s)^2 - queue^2) / 2, where s is the time that the request
+                  occupies x: how much longer later requests wait in total, if all of them use x.
+                  One that arrives t seconds from now finds queue + s - t seconds of work in place
+                  of queue - t, or of none
 
-    On a tier with several cores, s is one core's share of the time.  A request that finds a backlog there has only one thread.
+    On a tier with several cores, s is one core's share of the time. A request that finds a backlog
+    there has only one thread.
     """
-    # The keys of `per_file_byte` name the facts that latency depends on: the three compute times, and the bytes on both links.
-    column = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
+    # The keys of `per_file_byte` name the facts that latency depends on: the three compute times,
+    # and the bytes on both links.
+    column = {
+        name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte
+    }
     device_s, edge_s = _compute_occupied_s(cost_model, column)
     row = _UNIT_ROWS
     terms = {
         **_build_time_terms(cost_model, column, row, fixed=1.0),
-        "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["squared_device"],
-        "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_inverse_rate"],
+        "device_imposed": device_s * row["arrivals_device"]
+        + device_s**2 / 2 * row["squared_device"],
+        "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"]
+        + column["uplink_bytes"] ** 2 / 2 * row["arrivals_inverse_rate"],
         "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
     }
     return np.array([terms[name] for name in LINEAR])
 
 
 def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
-    """The change of the linear terms for each byte by which an image file is larger than the mean, float64 [LINEAR, V, COLUMNS].
+    """The change of the linear terms for each byte by which an image file is larger than the mean,
+    float64 [LINEAR, V, COLUMNS].
 
     `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
     The imposed delays are quadratic in the size, and this is their derivative at the mean.
@@ -235,55 +273,85 @@ def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> 
     row = _UNIT_ROWS
     terms = {
         **_build_time_terms(cost_model, change, row, fixed=0.0),
-        "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["squared_device"]),
-        "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_inverse_rate"]),
+        "device_imposed": more_device_s
+        * (row["arrivals_device"] + device_s * row["squared_device"]),
+        "uplink_imposed": change["uplink_bytes"]
+        * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_inverse_rate"]),
         "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
     }
     return np.array([terms[name] for name in LINEAR])
 
 
 def build_tensor_terms(cost_model: CostModel) -> FloatArray:
-    """Corrections to the terms of an image file if the input is tensors of the same size, float64 [3, LINEAR, V, COLUMNS].
+    """Corrections to the terms of an image file if the input is tensors of the same size, float64
+    [3, LINEAR, V, COLUMNS].
 
-    They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.  Tensors are not decoded, and they are so
-    much larger than files that the derivative of the imposed delays would not do.
+    They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.
+    Tensors are not decoded, and they are so much larger than files that the derivative of the
+    imposed delays would not do.
     """
     change = cost_model.per_file_byte
     nothing = np.zeros(cost_model.num_exit_paths)
-    undecoded = {name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist()) for name, part in cost_model.decoding_s.items()}
+    undecoded = {
+        name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist())
+        for name, part in cost_model.decoding_s.items()
+    }
     constant = build_linear_terms(replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
-    # `build_file_terms` counts decoding and sending for each byte.  The coefficient of b takes back the decoding.
+
+    # `build_file_terms` counts decoding and sending for each byte. The coefficient of b takes back
+    # the decoding.
     square = np.zeros_like(constant)
-    square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_inverse_rate")] = change["uplink_bytes"] ** 2 / 2
-    return np.stack([constant, -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
+    square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_inverse_rate")] = (
+        change["uplink_bytes"] ** 2 / 2
+    )
+    return np.stack(
+        [
+            constant,
+            -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}),
+            square,
+        ]
+    )
 
 
 def _compute_occupied_s(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:
     """Seconds that a request adds to the backlogs of device and edge, each [V, 1]."""
-    return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores("edge").load_factor
+    return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores(
+        "edge"
+    ).load_factor
 
 
 def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
-    """The ratio of a tier's compute time to the cost model's.  It accounts for another machine, and for one thread under backlog."""
+    """The ratio of a tier's compute time to the cost model's.
+
+    It accounts for another machine, and for one thread under backlog.
+    """
     return row[f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
 
 
-def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
+def _build_time_terms(
+    model: CostModel, column: _Columns, row: _Columns, fixed: float
+) -> dict[str, FloatArray]:
     """The late terms, the latency and the sending times, each [V, COLUMNS].
 
-    `fixed`: factor of all times that do not depend on `column`.  It is 1 for the terms themselves, and 0 for their change per byte.
+    `fixed`: factor of all times that do not depend on `column`. It is 1 for the terms themselves,
+    and 0 for their change per byte.
     """
-    # Both are flags of the resources that an exit path uses.  Only `uses` includes the factor `fixed`.
+    # Both are flags of the resources that an exit path uses. Only `uses` includes the factor
+    # `fixed`.
     is_used = {name: flags > 0 for name, flags in find_uses(model).items()}
     uses = {name: fixed * flags for name, flags in is_used.items()}
     one = row["one"]
     overheads = model.overheads
-    computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}
+    computing = {
+        tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS
+    }
     uplink_s = column["uplink_bytes"] * row["uplink_inverse_rate"]
     wan_s = column["wan_bytes"] * row["wan_inverse_rate"]
     # `at_x` is the time at which the request reaches queue x if it waits nowhere.
     at_uplink = computing["device"]
-    at_edge = at_uplink + uplink_s + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
+    at_edge = (
+        at_uplink + uplink_s + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
+    )
     at_wan = at_edge + computing["edge"]
     at_cloud = at_wan + wan_s + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
     uplink_back, wan_back = compute_returns_s(uses, row)
@@ -294,14 +362,19 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
         "edge_late": is_used["edge"] * (fixed * row["edge_left"] - at_edge),
         "wan_late": is_used["wan"] * (fixed * row["wan_queue"] - at_wan),
         "cloud_late": is_used["wan"] * (fixed * row["cloud_left"] - at_cloud),
-        "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + (uplink_back + wan_back),
+        "latency_s": fixed * overheads.base_s * one
+        + at_cloud
+        + computing["cloud"]
+        + (uplink_back + wan_back),
         "uplink_s": uplink_s,
         "wan_s": wan_s,
     }
 
 
 def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
-    """The times of the response's way back on uplink and wan: [V, COLUMNS] each, or with Inputs [V, N]."""
+    """The times of the response's way back on uplink and wan: [V, COLUMNS] each, or with Inputs
+    [V, N].
+    """
     return (
         uses["uplink"] * (row["uplink_delay_s"] + row["uplink_response_s"]),
         uses["wan"] * (row["wan_delay_s"] + row["wan_response_s"]),
@@ -309,10 +382,14 @@ def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArra
 
 
 def find_uses(cost_model: CostModel) -> dict[str, FloatArray]:
-    """Resource -> float64 [V, 1]: 1 if the exit path uses it.  An exit path that uses the wan also uses the cloud's processor."""
+    """Resource -> float64 [V, 1]: 1 if the exit path uses it.
+
+    An exit path that uses the wan also uses the cloud's processor.
+    """
     (p, q), end = cost_model.exit_path_cuts, cost_model.exit_path_ends
     used = {
-        "device": (p > 0) | (np.array(cost_model.device_s) > 0),  # encoding alone occupies the device too
+        # Encoding alone occupies the device too.
+        "device": (p > 0) | (np.array(cost_model.device_s) > 0),
         "uplink": p < end,
         "edge": p < np.minimum(q, end),
         "wan": q < end,

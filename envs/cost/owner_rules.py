@@ -1,9 +1,12 @@
-"""Enforces the owner's rules in episodes: a forbidden decision is replaced by its twin, the nearest allowed action.
+"""Enforces the owner's rules in episodes: a forbidden decision is replaced by its twin, the nearest
+allowed action.
 
-The rules are a request's limits on privacy and on losses, and the contract of graceful degradation (`Predictor.find_allowed`).
-An unreachable tier breaks no rule, so the device gets such a decision, and fails over.
+The rules are a request's limits on privacy and on losses, and the contract of graceful degradation
+(`Predictor.find_allowed`). An unreachable tier breaks no rule, so the device gets such a decision,
+and fails over.
 
-The twin does not depend on any cost.  So a policy cannot have a heuristic decide for it by choosing forbidden decisions.
+The twin does not depend on any cost. So a policy cannot have a heuristic decide for it by choosing
+forbidden decisions.
 """
 
 from __future__ import annotations
@@ -29,9 +32,12 @@ TECHNIQUES = ("variant", "exit", "early_exit", "codec", "first")
 
 
 class OwnerRules:
-    """The rules for policies that choose among D decisions.  Use one instance per thread, because the predictor reuses its buffers.
+    """The rules for policies that choose among D decisions.
 
-    `actions`: the K actions.  They are the twins, and degradation is necessary if none of the more accurate ones suffices.
+    Use one instance per thread, because the predictor reuses its buffers.
+
+    `actions`: the K actions. They are the twins, and degradation is necessary if none of the more
+    accurate ones suffices.
     `choices`: the D decisions, which include the actions; by default only those.
     """
 
@@ -40,15 +46,21 @@ class OwnerRules:
         self._predictor = Predictor(actions)
         self._actions = np.array([choices.find(decision) for decision in actions.decisions])
         """[K] the index of each action among the choices."""
-        self._loss_levels = np.array(choices.loss_levels or [LossLevel.EXACT] * choices.num_decisions)
-        self._degradation = np.where(self._loss_levels == LossLevel.DEGRADED, choices.mean("expected_error"), NOT_DEGRADED)
+        self._loss_levels = np.array(
+            choices.loss_levels or [LossLevel.EXACT] * choices.num_decisions
+        )
+        self._degradation = np.where(
+            self._loss_levels == LossLevel.DEGRADED, choices.mean("expected_error"), NOT_DEGRADED
+        )
         """[D] the expected error of each degraded decision."""
         self._ranks = self._rank_twins()
 
-    def enforce(self, raw: RawState, chosen: NDArray[np.int64], mask: BoolArray | None = None) -> NDArray[np.int64]:
+    def enforce(
+        self, raw: RawState, chosen: NDArray[np.int64], mask: BoolArray | None = None
+    ) -> NDArray[np.int64]:
         """The decisions to carry out for N requests, as indices [N] like `chosen`.
 
-        `mask`: bool [N, D], decisions that are known to be allowed.  It only saves time.
+        `mask`: bool [N, D], decisions that are known to be allowed. It only saves time.
         If no action is allowed, the decision stays, and the device refuses it.
         """
         exceeds_limit = self._find_beyond_limits(raw, chosen)
@@ -59,14 +71,21 @@ class OwnerRules:
             return chosen
 
         allowed = self._predictor.find_allowed(raw)
-        most_degradation = np.where(allowed, self._degradation[self._actions], NOT_DEGRADED).max(axis=1)
+        most_degradation = np.where(allowed, self._degradation[self._actions], NOT_DEGRADED).max(
+            axis=1
+        )
         is_forbidden = is_suspect & (exceeds_limit | (self._degradation[chosen] > most_degradation))
         twins = self._actions[np.where(allowed, self._ranks[chosen], np.inf).argmin(axis=1)]
         return np.where(is_forbidden & allowed.any(axis=1), twins, chosen)
 
     def enforce_one(self, observation: Observation, decision: Decision) -> Decision:
-        """The decision, or its twin with the same tau and route.  Raises InvalidDecision unless it is one of the choices."""
-        (index,) = self.enforce(RawState.from_observation(observation), np.array([self.choices.find(decision)]))
+        """The decision, or its twin with the same tau and route.
+
+        Raises InvalidDecision unless it is one of the choices.
+        """
+        (index,) = self.enforce(
+            RawState.from_observation(observation), np.array([self.choices.find(decision)])
+        )
         return replace(self.choices.decisions[index], tau=decision.tau, route=decision.route)
 
     def _find_beyond_limits(self, raw: RawState, chosen: NDArray[np.int64]) -> BoolArray:
@@ -81,28 +100,40 @@ class OwnerRules:
     def _rank_twins(self) -> NDArray[np.int64]:
         """[D, K] the rank of each action as the twin of each decision, 0 for the nearest.
 
-        A twin is no more degraded if possible.  It then has the nearest partition points, the fewest other techniques, and the
-        nearest error.
+        A twin is no more degraded if possible. It then has the nearest partition points, the fewest
+        other techniques, and the nearest error.
         """
         decisions = self.choices.decisions
         ends = np.array([[self.choices.exit_ends[decision.exit]] for decision in decisions])
         cuts = np.array([decision.cuts for decision in decisions])
-        cuts = np.where(cuts == ends, self.choices.exit_ends[-1], cuts)  # the tier that finishes does so with any exit
-        techniques = np.array([[str(getattr(decision, name)) for name in TECHNIQUES] for decision in decisions])
+        # The tier that finishes does so with any exit.
+        cuts = np.where(cuts == ends, self.choices.exit_ends[-1], cuts)
+        techniques = np.array(
+            [[str(getattr(decision, name)) for name in TECHNIQUES] for decision in decisions]
+        )
         errors = self.choices.mean("expected_error")
 
         is_more_degraded = self._degradation[self._actions] > self._degradation[:, None]
         cut_distance = np.abs(cuts[self._actions] - cuts[:, None]).sum(axis=2)
         num_changes = (techniques[self._actions] != techniques[:, None]).sum(axis=2)
         error_distance = np.abs(errors[self._actions] - errors[:, None])
-        return np.lexsort((error_distance, num_changes, cut_distance, is_more_degraded)).argsort(axis=1)
+        return np.lexsort((error_distance, num_changes, cut_distance, is_more_degraded)).argsort(
+            axis=1
+        )
 
 
-def build_owner_rules(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> OwnerRules:
-    """The rules on the scenario's action set, for a policy that chooses among `decisions`; by default among all allowed ones.
+def build_owner_rules(
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
+) -> OwnerRules:
+    """The rules on the scenario's action set, for a policy that chooses among `decisions`; by
+    default among all allowed ones.
 
-    `choices` of the result begins with `decisions`.  Errors as for `build_cost_model`.
+    `choices` of the result begins with `decisions`. Errors as for `build_cost_model`.
     """
     actions = build_action_set_costs(scenario, profile)
-    choices = None if decisions is None else (*decisions, *(each for each in actions.decisions if each not in decisions))
+    choices = (
+        None
+        if decisions is None
+        else (*decisions, *(each for each in actions.decisions if each not in decisions))
+    )
     return OwnerRules(actions, build_cost_model(profile, scenario, choices))

@@ -1,7 +1,8 @@
 """Predicted latency, energy and cost of D decisions in N observed states, computed with arrays.
 
-Heuristics and the feature encoder use a `Predictor`.  Its `run` is fast, and returns a `Timeline` of reused buffers.  Its `predict`
-returns a `Prediction` of new arrays, which also splits the latency into parts.  V is the number of exit paths of all decisions.
+Heuristics and the feature encoder use a `Predictor`. Its `run` is fast, and returns a `Timeline` of
+reused buffers. Its `predict` returns a `Prediction` of new arrays, which also splits the latency
+into parts. V is the number of exit paths of all decisions.
 
 A request passes up to five queues:
 
@@ -10,33 +11,40 @@ A request passes up to five queues:
     arrival at queue k = service times and delays before it + waiting times before it
     wait at queue k    = max(0, present backlog of queue k - arrival at queue k)
 
-So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller.  The backlogs of edge and cloud are those
-that the device expects (runtime/core/device/routes.py).  `overheads.base_s` delays no arrival, because it is partly before the
-observation and partly after the response.
+So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller. The
+backlogs of edge and cloud are those that the device expects (runtime/core/device/routes.py).
+`overheads.base_s` delays no arrival, because it is partly before the observation and partly after
+the response.
 
-With late(k) = backlog of queue k - service times and delays before it, the total wait up to queue k is
+With late(k) = backlog of queue k - service times and delays before it, the total wait up to queue k
+is
 
     W(k) = W(k-1) + max(0, late(k) - W(k-1)) = max(W(k-1), late(k))
 
 So the latency needs one matrix product (envs/cost/latency.py) and one maximum.
 
-These are computed for each exit path (envs/cost/exit_paths.py).  Latency, probability of a miss, and cost of a decision are the means
-over its exit paths.
+These are computed for each exit path (envs/cost/exit_paths.py). Latency, probability of a miss, and
+cost of a decision are the means over its exit paths.
 
-The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong response.
-The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
-The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
-A request that uses the radio also pays for waking it (the promotion), and for the time that it stays awake longer (the tail).  Later
-requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
-nothing if heartbeats keep the radio awake anyway.
+The cost is the price (envs/objective.py) of the expected quantities. A request ends by its
+deadline, and a miss counts as a wrong response. The prices of the device's goals are added to the
+weights, so that every policy that uses predicted costs follows them. The uplink sends a payload
+completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
+A request that uses the radio also pays for waking it (the promotion), and for the time that it
+stays awake longer (the tail). Later requests profit from a radio that is awake, so the prediction
+counts at most the recent time between two requests as idle. It adds nothing if heartbeats keep the
+radio awake anyway.
 
-The cost model of a network for images describes a file of mean size.  `_FileEffects` corrects that for each request's size.
-Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
-All compute times and payload sizes are proportional to a request's `input_scale`.
+The cost model of a network for images describes a file of mean size. `_FileEffects` corrects that
+for each request's size. Such a network may also get tensors. They are not decoded, and are so much
+larger that their correction needs the square of the size. All compute times and payload sizes are
+proportional to a request's `input_scale`.
 
-`compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the owner's rules.
+`compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the
+owner's rules.
 
-Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So are those of a Timeline.  A Prediction has [N, D].
+Arrays inside are [term, V or D, N], so that rows of states are contiguous. So are those of a
+Timeline. A Prediction has [N, D].
 """
 
 from __future__ import annotations
@@ -51,7 +59,12 @@ import numpy.typing as npt
 from drlctl.envs.cost.buffers import BySize
 from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.delay_price import DelayPrice, price_delay
-from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
+from drlctl.envs.cost.fleet_price import (
+    CROWD_QUEUE_FACTORS,
+    FleetPrice,
+    compute_margin,
+    estimate_crowd,
+)
 from drlctl.envs.cost.latency import (
     COLUMNS,
     LINEAR,
@@ -81,7 +94,8 @@ CHARGES = ("charged", "sending", "one", "miss", "extra_joules")
     sending         sending time on the uplink
     one             1, for constants
     miss            probability of a miss
-    extra_joules    further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
+    extra_joules    further joules: of the radio's promotion and tail, and of a device that is
+                    slower than the cost model's
 """
 
 
@@ -101,7 +115,8 @@ class ExpectedQuantities(NamedTuple):
 class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     """Predictions for N states and D decisions, float64 [N, D]; from `predict_one` [D].
 
-    latency_s = overheads.base_s + device_s + uplink_s + edge_s + wan_s + cloud_s, and each of these includes waiting.
+    latency_s = overheads.base_s + device_s + uplink_s + edge_s + wan_s + cloud_s, and each of these
+    includes waiting.
     """
 
     latency_s: FloatArray
@@ -111,10 +126,13 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     cost: FloatArray
     """Expected price."""
     allowed: BoolArray
-    """False if the decision needs an unreachable tier, whose predictions are meaningless, or breaks a limit on privacy or losses."""
+    """False if the decision needs an unreachable tier, whose predictions are meaningless, or breaks
+    a limit on privacy or losses.
+    """
     device_s: FloatArray
     uplink_s: FloatArray
-    """Waiting, sending, delay in both directions, overhead, and sending the result; wan_s likewise."""
+    """Waiting, sending, delay in both directions, overhead, and sending the result; wan_s likewise.
+    """
     edge_s: FloatArray
     wan_s: FloatArray
     cloud_s: FloatArray
@@ -127,21 +145,28 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 ROWS = (*LINEAR, "wait_s", *CHARGES, "cost")
-"""Rows of a Timeline.  LINEAR has late(k) of the five queues as `*_late`, `latency_s`, the sending times `uplink_s` and `wan_s`, and
-`*_imposed`, the delays that the request causes later ones at device, uplink and edge."""
+"""Rows of a Timeline.
+
+LINEAR has late(k) of the five queues as `*_late`, `latency_s`, the sending times `uplink_s` and
+`wan_s`, and `*_imposed`, the delays that the request causes later ones at device, uplink and edge.
+"""
 _AT = {name: index for index, name in enumerate(ROWS)}
 
 
 class Timeline:
     """Results of a prediction in reused buffers, valid until the next prediction with the same N."""
 
-    def __init__(self, num_rows: int, num: int, dtype: npt.DTypeLike, inputs: Inputs | None = None) -> None:
+    def __init__(
+        self, num_rows: int, num: int, dtype: npt.DTypeLike, inputs: Inputs | None = None
+    ) -> None:
         self.inputs = inputs or Inputs(num, dtype)
         self.rows: FloatArray = np.ones((len(ROWS), num_rows, num), dtype)
         """[ROWS, V or D, N]"""
         self.linear = self.rows[: len(LINEAR)].reshape(-1, num)
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
-        self.latency_s, self.wait_s, self.miss, self.cost = (self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost"))
+        self.latency_s, self.wait_s, self.miss, self.cost = (
+            self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost")
+        )
         self.charged, self.sending = (self.rows[_AT[name]] for name in ("charged", "sending"))
         self.extra_joules = self.rows[_AT["extra_joules"]]
         self.extra_joules[:] = 0.0
@@ -153,15 +178,26 @@ class Timeline:
         self.wan_s = self["wan_s"]
         self.input_scale: FloatArray | None = None
         self.more_bytes: FloatArray | None = None
-        """[N]: bytes by which each image or packed input is larger than the mean; None if no size is known."""
+        """[N]: bytes by which each image or packed input is larger than the mean.
+
+        It is None if no size is known.
+        """
         self.size_powers: FloatArray | None = None
-        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for images that are tensors, and 0 for files; None if all are files."""
+        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for images that are tensors, and 0 for
+        files.
+
+        It is None if all are files.
+        """
         self.mixed: Timeline | None = None
-        """For a timeline of exit paths: the buffers for the means of each decision, which share its inputs."""
+        """For a timeline of exit paths: the buffers for the means of each decision, which share its
+        inputs.
+        """
         self.contended: RawState | None = None
         """The states, if they have any contention."""
         self.goal_prices: Any = NO_PRICES
-        """The goals' prices of a miss, a byte and a joule in the unit of the objective, each [N] or 0."""
+        """The goals' prices of a miss, a byte and a joule in the unit of the objective, each [N] or
+        0.
+        """
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -169,15 +205,25 @@ class Timeline:
 
 
 class Predictor:
-    """Predictions for a cost model's decisions.  Use one instance per thread, because buffers are reused."""
+    """Predictions for a cost model's decisions.
+
+    Use one instance per thread, because buffers are reused.
+    """
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64) -> None:
         """`dtype`: the precision of the arithmetic."""
         self.cost_model = cost_model
         self.uses = find_uses(cost_model)
         self._dtype = np.dtype(dtype)
-        self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
-        """[D, V] the probability of each exit path under each decision; None if each decision has only one."""
+        self._mixture = (
+            cost_model.mixture.astype(dtype)
+            if cost_model.num_exit_paths > cost_model.num_decisions
+            else None
+        )
+        """[D, V] the probability of each exit path under each decision.
+
+        It is None if each decision has only one.
+        """
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype))
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         expected = build_expected_quantities(cost_model)
@@ -193,33 +239,50 @@ class Predictor:
         objective = cost_model.objective
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
-        self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
+        self._degradation = (
+            DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
+        )
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
         self._delays = DelayPrice(cost_model, self._without_uplink[:, 0], dtype)
         states = cost_model.radio_power.radio_states
-        self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
-        """None if waking costs a request nothing: the radio has no such states, a table gives the energy, or heartbeats keep it awake."""
+        self._radio = (
+            states
+            if states.has_memory
+            and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake)
+            else None
+        )
+        """None if waking costs a request nothing: the radio has no such states, a table gives the
+        energy, or heartbeats keep it awake.
+        """
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
-        self._computing_joules = cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
-        """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
-        self._joules_per_byte = estimate_request_joules(cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0)
+        self._computing_joules = (
+            cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
+        )
+        """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for
+        each further byte.
+        """
+        self._joules_per_byte = estimate_request_joules(
+            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0
+        )
 
     @cached_property
     def _files(self) -> _FileEffects:
         return _FileEffects(self.cost_model, self._dtype)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
-        """A new predictor.  The buffers are views of each other, and copies of them would not be."""
+        """A new predictor. The buffers are views of each other, and copies of them would not be."""
         return Predictor(self.cost_model, self._dtype)
 
     def run(self, raw: RawState) -> Timeline:
-        """Predict every decision in N states.  Returns this instance's buffers, [., D, N]."""
+        """Predict every decision in N states. Returns this instance's buffers, [., D, N]."""
         timeline = exit_paths = self.run_exit_paths(raw)
         if self._mixture is not None:
             if exit_paths.mixed is None:
-                exit_paths.mixed = Timeline(len(self._mixture), len(raw), self._dtype, exit_paths.inputs)
+                exit_paths.mixed = Timeline(
+                    len(self._mixture), len(raw), self._dtype, exit_paths.inputs
+                )
             timeline = exit_paths.mixed
             np.matmul(self._mixture, exit_paths.rows, out=timeline.rows)
             timeline.contended = exit_paths.contended
@@ -227,52 +290,85 @@ class Predictor:
         return timeline
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
-        """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
+        """Predict every exit path in N states. Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
         had_factors = timeline.inputs.has_factors
         timeline.inputs.fill(raw, self.cost_model)
         timeline.input_scale = raw.input_scale
         timeline.contended = raw if raw.contention is not None else None
+
         # 1. The linear terms, corrected for the size of each image.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = None
-        if (input_bytes := raw.file_bytes if raw.tensor_bytes is None else raw.input_bytes) is not None:  # usually saves a call
-            unscaled_bytes = input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
-            timeline.more_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype) * (input_bytes > 0)
+
+        # Usually saves a call.
+        if (
+            input_bytes := raw.file_bytes if raw.tensor_bytes is None else raw.input_bytes
+        ) is not None:
+            unscaled_bytes = (
+                input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
+            )
+            timeline.more_bytes = np.subtract(
+                unscaled_bytes, self._files.mean_bytes, dtype=self._dtype
+            ) * (input_bytes > 0)
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
-            timeline.size_powers = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
+            timeline.size_powers = (
+                _compute_powers(timeline.more_bytes, raw.tensor_bytes)
+                if raw.tensor_bytes is not None
+                else None
+            )
             if timeline.size_powers is not None:
-                timeline.linear += (self._files.tensor_terms @ (timeline.inputs.columns * timeline.size_powers[:, None])).sum(axis=0)
+                timeline.linear += (
+                    self._files.tensor_terms
+                    @ (timeline.inputs.columns * timeline.size_powers[:, None])
+                ).sum(axis=0)
+
         # 2. The total wait, the latency, and the probability of a miss.
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.inputs.deadline_s
         timeline.miss[:] = estimate_miss(
-            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.late_s[0], timeline.uplink_s
+            timeline.inputs,
+            self._sends,
+            self._on_edge,
+            timeline.latency_s,
+            timeline.late_s[0],
+            timeline.uplink_s,
         )
+
         # 3. The other rows of CHARGES.
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         timeline.sending[...] = timeline.uplink_s
         if self._radio is not None:
             until_response_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
-            # The radio is idle twice: before the request, and until its response.  Item 1 of a wake cost is its energy.
-            joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_response_s)[1]
+            # The radio is idle twice: before the request, and until its response. Item 1 of a wake
+            # cost is its energy.
+            joules = (
+                compute_wake_cost(self._radio, idle_s)[1]
+                + compute_wake_cost(self._radio, until_response_s)[1]
+            )
             np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
         elif had_factors:
             timeline.extra_joules[:] = 0.0  # the buffer still has the joules of the last call
-        if timeline.inputs.has_factors:  # the device may be faster or slower than the cost model's, by the factor `device_time`
+
+        # The device may be faster or slower than the cost model's, by the factor `device_time`.
+        if timeline.inputs.has_factors:
             joules, per_byte = self._computing_joules
             if timeline.more_bytes is not None:
                 joules = joules + per_byte * timeline.more_bytes
             timeline.extra_joules += joules * (timeline.inputs.device_time - 1)
-        # 4. The cost.  A linear price needs only one more matrix product.
+
+        # 4. The cost. A linear price needs only one more matrix product.
         if self._charge_prices is not None and raw.input_scale is None and raw.tensor_bytes is None:
-            np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
+            np.matmul(
+                self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision
+            )
             if timeline.more_bytes is not None:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
         else:
             timeline.cost[:] = price(self.cost_model.objective, self.compute_quantities(timeline))
+
         timeline.goal_prices = NO_PRICES
         if raw.prices is not None:
             timeline.goal_prices = (self.price_of_miss * raw.prices).astype(self._dtype)
@@ -284,33 +380,48 @@ class Predictor:
         per_miss, per_byte, per_joule = timeline.goal_prices
         expected = self.compute_quantities(timeline)
         traffic_bytes = expected.uplink_bytes + self._sends * self.cost_model.result_bytes
-        return per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
+        return (
+            per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
+        )
 
-    def compute_queue_cost(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
-        """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
+    def compute_queue_cost(
+        self, timeline: Timeline, factors: FloatArray | None = None
+    ) -> FloatArray:
+        """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer
+        because of the decision.
 
-        `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
-        Contention is the work of other devices that the servers report.  With it, a decision pays for the time that those devices lose,
-        and for the risk that their work makes it miss.  `crowd`, from 0 to 1, grows with their requests (envs/cost/fleet_price.py).
-        The first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
+        `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its
+        `fleet_factors`. Contention is the work of other devices that the servers report. With it, a
+        decision pays for the time that those devices lose, and for the risk that their work makes
+        it miss. `crowd`, from 0 to 1, grows with their requests (envs/cost/fleet_price.py). The
+        first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
         """
         raw = timeline.contended
         state = timeline.inputs
         goal_price = timeline.goal_prices[0]
         of_queues = self._queue_factors if factors is None else factors[:3]
         if raw is None or raw.contention is None:
-            return timeline.cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues, goal_price)
+            return timeline.cost + self._delays.price_imposed(
+                state, timeline.imposed_s, of_queues, goal_price
+            )
         if factors is not None and len(factors) > 3:
             of_fleet = factors[3:]
         else:
             of_fleet = self._fleet.factors
+
         crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
         objective = self.cost_model.objective
         per_miss = objective.miss + objective.error + goal_price
-        cost = timeline.cost + price_delay(objective, per_miss, state.deadline_s) * self._fleet.estimate_lost_s(raw, of_fleet)
+        cost = timeline.cost + price_delay(
+            objective, per_miss, state.deadline_s
+        ) * self._fleet.estimate_lost_s(raw, of_fleet)
         margin = compute_margin(raw.contention, crowd, of_fleet)
-        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, state.deadline_s, margin)
-        return cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price)
+        cost += per_miss * self._fleet.estimate_risk(
+            timeline.latency_s, timeline.miss, state.deadline_s, margin
+        )
+        return cost + self._delays.price_imposed(
+            state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price
+        )
 
     def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
@@ -319,20 +430,31 @@ class Predictor:
         scale = timeline.input_scale
         if timeline.more_bytes is not None:
             quantities += self._files.quantities * timeline.more_bytes
-            if timeline.size_powers is not None:  # tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N]
-                expected.energy_joules[:] -= self._files.decoding_joules @ timeline.size_powers[:2] * (1.0 if scale is None else scale)
+            # Tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N]
+            if timeline.size_powers is not None:
+                expected.energy_joules[:] -= (
+                    self._files.decoding_joules
+                    @ timeline.size_powers[:2]
+                    * (1.0 if scale is None else scale)
+                )
         if scale is not None:
             # The modelled energy of computing and of the sending time has the scale already.
-            unscaled_joules = expected.energy_joules if self.cost_model.joules else self._joules_per_byte * expected.uplink_bytes
+            unscaled_joules = (
+                expected.energy_joules
+                if self.cost_model.joules
+                else self._joules_per_byte * expected.uplink_bytes
+            )
             expected.energy_joules[:] += unscaled_joules * (scale - 1)
             expected.uplink_bytes[:] *= scale
             expected.wan_bytes[:] *= scale
         return expected
 
     def find_allowed(self, raw: RawState, timeline: Timeline | None = None) -> BoolArray:
-        """bool [N, D]: whether the tiers that the decision needs are reachable, and it respects the request's privacy and exactness limits.
+        """bool [N, D]: whether the tiers that the decision needs are reachable, and it respects the
+        request's privacy and exactness limits.
 
-        `timeline`: the result of the last call, `run(raw)`.  Graceful degradation needs it, and otherwise makes that call.
+        `timeline`: the result of the last call, `run(raw)`. Graceful degradation needs it, and
+        otherwise makes that call.
         """
         edge = raw.matrix[ROW["edge_reachable"]] > 0
         cloud = raw.matrix[ROW["cloud_reachable"]] > 0
@@ -343,21 +465,33 @@ class Predictor:
             allowed &= self._loss_levels <= raw.max_loss
         if self._degradation is not None:
             timeline = timeline or self.run(raw)
-            risk = timeline.miss if raw.prices is None else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
+            risk = (
+                timeline.miss
+                if raw.prices is None
+                else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
+            )
             link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-            allowed = self._degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
+            allowed = self._degradation.apply(
+                allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s
+            )
         return allowed.T
 
     def drop_overloading(self, allowed: BoolArray, timeline: Timeline) -> BoolArray:
-        """Under graceful degradation, `allowed` [D, N] without the decisions that let the queue grow, if a less accurate one keeps up."""
+        """Under graceful degradation, `allowed` [D, N] without the decisions that let the queue
+        grow, if a less accurate one keeps up.
+        """
         if self._degradation is None:
             return allowed
         link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-        return self._degradation.drop_overloading(allowed, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
+        return self._degradation.drop_overloading(
+            allowed, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s
+        )
 
     def _price_budgets(self, exit_paths: Timeline) -> FloatArray:
         """[D, N] the price of each decision's bytes and joules, in misses."""
-        prices = (self.price_goals(exit_paths) - exit_paths.goal_prices[0] * exit_paths.miss) / self.price_of_miss
+        prices = (
+            self.price_goals(exit_paths) - exit_paths.goal_prices[0] * exit_paths.miss
+        ) / self.price_of_miss
         return self.cost_model.mixture @ prices
 
     def predict(self, raw: RawState) -> Prediction:
@@ -371,22 +505,44 @@ class Predictor:
     def predict_one(self, observation: Observation) -> Prediction:
         """Predict every decision for one observation, arrays [D]."""
         prediction = self.predict(RawState.from_observation(observation))
-        return Prediction(**{name: getattr(prediction, name)[0] for name in Prediction.__struct_fields__})
+        return Prediction(
+            **{name: getattr(prediction, name)[0] for name in Prediction.__struct_fields__}
+        )
 
     def _compute_components(self, timeline: Timeline) -> dict[str, FloatArray]:
         """The fields of Prediction for exit paths, [V, N].
 
-        The parts are read from the matrix product.  Without waiting, a request reaches queue k at its backlog minus late(k), and is
-        there until it reaches the next queue that it uses.
+        The parts are read from the matrix product. Without waiting, a request reaches queue k at
+        its backlog minus late(k), and is there until it reaches the next queue that it uses.
         """
         uplink_back_s, wan_back_s = compute_returns_s(self.uses, timeline.inputs)
-        # `reached_s` is built backwards, from the time at which the response is ready.  It ends as five arrays [V, N]: the arrivals at
-        # uplink, edge, wan and cloud, and that time.  An unused queue gets the time of the next entry.
-        reached_s = [timeline.latency_s - timeline.wait_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s]
-        for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
-            is_used = self.uses.get(queue, self.uses["wan"])  # the cloud is used whenever the wan is
-            reached_s.insert(0, np.where(is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]))
-        # The request is done with queue k when it would reach the next one, plus its total wait W(k).  A part is the time since the last.
+        # `reached_s` is built backwards, from the time at which the response is ready. It ends as
+        # five arrays [V, N]: the arrivals at uplink, edge, wan and cloud, and that time. An unused
+        # queue gets the time of the next entry.
+        reached_s = [
+            timeline.latency_s
+            - timeline.wait_s
+            - self.cost_model.overheads.base_s
+            - uplink_back_s
+            - wan_back_s
+        ]
+        for queue, backlog in (
+            ("cloud", "cloud_left"),
+            ("wan", "wan_queue"),
+            ("edge", "edge_left"),
+            ("uplink", "uplink_queue"),
+        ):
+            # The cloud is used whenever the wan is.
+            is_used = self.uses.get(queue, self.uses["wan"])
+            reached_s.insert(
+                0,
+                np.where(
+                    is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]
+                ),
+            )
+
+        # The request is done with queue k when it would reach the next one, plus its total wait
+        # W(k). A part is the time since the last.
         done_s = np.maximum.accumulate(timeline.late_s) + reached_s
         parts_s = np.diff(done_s, axis=0, prepend=0.0).clip(min=0.0)
         return {
@@ -412,20 +568,43 @@ class _FileEffects:
         self.mean_bytes = cost_model.mean_input_bytes
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
-        self.linear: FloatArray = build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
+        self.linear: FloatArray = (
+            build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
+        )
         device = cost_model.compute_power, cost_model.radio_power
         decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
-        self.decoding_joules = np.transpose([estimate_request_joules(*device, part_s, nothing, nothing, nothing) for part_s in decoding_s])
-        """[V, 2] the device's energy for decoding: for a file of mean size, and for each further byte."""
+        self.decoding_joules = np.transpose(
+            [
+                estimate_request_joules(*device, part_s, nothing, nothing, nothing)
+                for part_s in decoding_s
+            ]
+        )
+        """[V, 2] the device's energy for decoding: for a file of mean size, and for each further
+        byte.
+        """
         self._cost_model = cost_model
         self._dtype = dtype
-        joules: Any = estimate_request_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
-        effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
-        per_byte = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
+        joules: Any = estimate_request_joules(
+            *device, change["device_s"], change["uplink_bytes"], nothing, nothing
+        )
+        effects = {
+            "energy_joules": joules,
+            "uplink_bytes": change["uplink_bytes"],
+            "wan_bytes": change["wan_bytes"],
+        }
+        per_byte = ExpectedQuantities(
+            **dict.fromkeys(ExpectedQuantities._fields, nothing) | effects
+        )
         self.quantities = np.array(per_byte, dtype)[:, :, None]
-        """The change of each quantity per byte, [QUANTITIES, V, 1].  The latency and the sending time are in the linear terms."""
+        """The change of each quantity per byte, [QUANTITIES, V, 1].
+
+        The latency and the sending time are in the linear terms.
+        """
         self.price: FloatArray = price(cost_model.objective, per_byte).astype(dtype)
-        """[V] the change of the price per byte.  Valid only if the price is linear in the quantities."""
+        """[V] the change of the price per byte.
+
+        Valid only if the price is linear in the quantities.
+        """
 
     @cached_property
     def tensor_terms(self) -> FloatArray:
@@ -434,19 +613,29 @@ class _FileEffects:
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
-    """[3, N]: `more_bytes` to the powers 0, 1 and 2 where the input is tensors, and 0 where it is a file."""
+    """[3, N]: `more_bytes` to the powers 0, 1 and 2 where the input is tensors, and 0 where it is a
+    file.
+    """
     return np.sign(tensor_bytes) * more_bytes ** np.arange(3)[:, None]
 
 
 def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
-    """bool [D, 1] each: whether the decision never uses the uplink, and whether it never uses the wan."""
-    (p, q), ends = np.array([decision.cuts for decision in cost_model.decisions]).T, np.array(cost_model.exit_ends)
+    """bool [D, 1] each: whether the decision never uses the uplink, and whether it never uses the
+    wan.
+    """
+    (p, q), ends = (
+        np.array([decision.cuts for decision in cost_model.decisions]).T,
+        np.array(cost_model.exit_ends),
+    )
     end = ends[[decision.exit for decision in cost_model.decisions]]
     return (p >= end)[:, None], (q >= end)[:, None]
 
 
 def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
-    """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong response."""
+    """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].
+
+    A predicted miss counts as a wrong response.
+    """
     charged, sending, one, miss, extra_joules = np.eye(len(CHARGES))
 
     def build_constant(name: str) -> FloatArray:
@@ -456,7 +645,12 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     answered = one - miss
     received_bytes = cost_model.result_bytes * find_uses(cost_model)["uplink"] * answered
     device = cost_model.compute_power, cost_model.radio_power
-    joules: Any = estimate_request_joules(*device, build_constant("device_s"), uplink_bytes, sending, received_bytes) + extra_joules
+    joules: Any = (
+        estimate_request_joules(
+            *device, build_constant("device_s"), uplink_bytes, sending, received_bytes
+        )
+        + extra_joules
+    )
     if cost_model.joules:
         joules = build_constant("joules")
     every = np.ones((cost_model.num_exit_paths, 1))

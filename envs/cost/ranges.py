@@ -1,8 +1,9 @@
 """The range of link rates, delays and request rates that a policy meets in its training.
 
-The trained policy's cost model stores this range.  A device that finds itself far outside of it calls that drift, and lets a rule decide
-in place of the network (drlctl/policy/drift.py).  This module only computes the range from the scenario.
-The share `training.varied_share` of the episodes is varied: it has other links and loads than the scenario's, which widens the range.
+The trained policy's cost model stores this range. A device that finds itself far outside of it
+calls that drift, and lets a rule decide in place of the network (drlctl/policy/drift.py). This
+module only computes the range from the scenario. The share `training.varied_share` of the episodes
+is varied: it has other links and loads than the scenario's, which widens the range.
 """
 
 from __future__ import annotations
@@ -19,15 +20,20 @@ from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.transport.link_rates import draw_trace
 
 RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
-"""Limits of varied episodes (envs/simulation/variation.py), relative to the scenario: rates are up to RATE_FACTOR times lower or higher,
-delays are up to DELAY_FACTOR times shorter, and there are up to HEAVIER times as many requests."""
+"""Limits of varied episodes (envs/simulation/variation.py), relative to the scenario: rates are up
+to RATE_FACTOR times lower or higher, delays are up to DELAY_FACTOR times shorter, and there are up
+to HEAVIER times as many requests.
+"""
 LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
 _RATE_SEEDS = range(4)
 """Seeds of the traces whose samples stand for a varying rate."""
 
 
 class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The rates and delays that a link has in training.  Rates are without the lowest and the highest 2 % of the time."""
+    """The rates and delays that a link has in training.
+
+    Rates are without the lowest and the highest 2 % of the time.
+    """
 
     lowest_bytes_per_s: Positive
     highest_bytes_per_s: Positive
@@ -48,6 +54,7 @@ def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> 
         delay_s = measured.delay_s
     if not scenario.training.varied_share:
         return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
+
     shortest_s, longest_s = compute_delay_range_s(delay_s, scenario.workload.deadline_s)
     return LinkRange(
         lowest_bytes_per_s=lowest / RATE_FACTOR,
@@ -60,14 +67,15 @@ def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> 
 def compute_delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
     """The shortest and the longest delay of a link in varied episodes.
 
-    The longest is half the deadline, so that a round trip alone misses it, but at most LONGEST_DELAY_S.  A longer `delay_s` is kept.
+    The longest is half the deadline, so that a round trip alone misses it, but at most
+    LONGEST_DELAY_S. A longer `delay_s` is kept.
     """
     shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
     return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
 
 
 def compute_median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:
-    """Median bytes per second away from the device.  For a real link it is the measured rate."""
+    """Median bytes per second away from the device. For a real link it is the measured rate."""
     if not config.emulated:
         return max(measured.rate_bytes_per_s, 1.0)
     return float(np.median(_sample_rates(config, link)))

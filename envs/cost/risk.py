@@ -1,9 +1,10 @@
 """The probability that a decision misses its deadline.
 
-A request is late or refused if its latency, with the reserve of admission control, exceeds the deadline.  The error of the predicted
-latency has a logistic distribution.  Its scale grows with the latency, the time on the uplink, and the load of the edge's other users.
-The constants were fitted to the misses and costs of the queue price in 131 simulated scenarios.
-The expected number of misses can be off by a factor of 2.
+A request is late or refused if its latency, with the reserve of admission control, exceeds the
+deadline. The error of the predicted latency has a logistic distribution. Its scale grows with the
+latency, the time on the uplink, and the load of the edge's other users. The constants were fitted
+to the misses and costs of the queue price in 131 simulated scenarios. The expected number of misses
+can be off by a factor of 2.
 """
 
 from __future__ import annotations
@@ -17,26 +18,53 @@ from drlctl.runtime.core.admission import USABLE_SLACK
 OF_LATENCY = 0.04
 """Scale of the error, as a share of any latency."""
 OF_UPLINK, OF_SPREAD = 0.13, 1.0
-"""Further scale, as a share of the time on the uplink: with a steady rate, and for each unit of the rate's spread."""
+"""Further scale, as a share of the time on the uplink: with a steady rate, and for each unit of the
+rate's spread.
+"""
 OF_NEIGHBOURS, MOST_NEIGHBOURS = 0.1, 2.0
-"""Further scale on the edge, as a share of the deadline, for each unit of its other users' load; and the most load that counts."""
+"""Further scale on the edge, as a share of the deadline, for each unit of its other users' load;
+and the most load that counts.
+"""
 OF_OVERDUE = 4.0
-"""A late acknowledgement may be the start of an outage.  Its delay times this factor is added to the latency and to the error's scale."""
+"""A late acknowledgement may be the start of an outage.
+
+Its delay times this factor is added to the latency and to the error's scale.
+"""
 LARGEST_SCALE = 1 / 3
-"""Upper limit of the error's scale, as a share of the deadline.  With it, a request that is far too late misses for certain."""
+"""Upper limit of the error's scale, as a share of the deadline.
+
+With it, a request that is far too late misses for certain.
+"""
 TINY_S = 1e-9
 
 
 def estimate_miss(
-    state: Inputs, sends: FloatArray, on_edge: FloatArray, latency_s: FloatArray, device_wait_s: FloatArray, sending_s: FloatArray
+    state: Inputs,
+    sends: FloatArray,
+    on_edge: FloatArray,
+    latency_s: FloatArray,
+    device_wait_s: FloatArray,
+    sending_s: FloatArray,
 ) -> FloatArray:
-    """The probabilities for V exit paths in N states.  `sends` and `on_edge` [V, 1] are 1 or 0; the times are [V, N]."""
+    """The probabilities for V exit paths in N states.
+
+    `sends` and `on_edge` [V, 1] are 1 or 0; the times are [V, N].
+    """
     deadline_s = state.deadline_s
     outage_s = sends * (OF_OVERDUE * state.uplink_overdue_s)
     uplink_s = sending_s + sends * state.uplink_queue
-    scale_s = OF_LATENCY * latency_s + (OF_UPLINK + OF_SPREAD * state.uplink_spread) * uplink_s + outage_s
-    scale_s += on_edge * (OF_NEIGHBOURS * np.minimum(state.mean_neighbours_load, MOST_NEIGHBOURS) * deadline_s)
-    # The device admits a request only if it waits at most the share USABLE_SLACK of its spare time.  So that wait counts a little more.
+    scale_s = (
+        OF_LATENCY * latency_s + (OF_UPLINK + OF_SPREAD * state.uplink_spread) * uplink_s + outage_s
+    )
+    scale_s += on_edge * (
+        OF_NEIGHBOURS * np.minimum(state.mean_neighbours_load, MOST_NEIGHBOURS) * deadline_s
+    )
+
+    # The device admits a request only if it waits at most the share USABLE_SLACK of its spare time.
+    # So that wait counts a little more.
     late_s = latency_s + (1 / USABLE_SLACK - 1) * device_wait_s + outage_s - deadline_s
+
     # The logistic function of lateness over scale, written with tanh.
-    return 0.5 + 0.5 * np.tanh(0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S))
+    return 0.5 + 0.5 * np.tanh(
+        0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S)
+    )

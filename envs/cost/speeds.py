@@ -1,9 +1,11 @@
 """Fits cost models and profiles to the speeds that the nodes report.
 
-The fit depends only on the cost model and on the reports.  So a device and its controller get the same result.
+The fit depends only on the cost model and on the reports. So a device and its controller get the
+same result.
 
-A `Speed` holds slowdowns: times on a node, divided by the reference times on the host that built the model.  It has them for the stages
-of each variant, and one for decoding image files.  The fit multiplies each time by the reported slowdown over the one assumed so far.
+A `Speed` holds slowdowns: times on a node, divided by the reference times on the host that built
+the model. It has them for the stages of each variant, and one for decoding image files. The fit
+multiplies each time by the reported slowdown over the one assumed so far.
 """
 
 from __future__ import annotations
@@ -35,17 +37,25 @@ class TierSpeed(NamedTuple):
 
 
 def read_reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[Tier, TierSpeed]:
-    """The nodes' speeds for this model version.  A node that has not measured it yet is given its mean speed for another version."""
+    """The nodes' speeds for this model version.
+
+    A node that has not measured it yet is given its mean speed for another version.
+    """
     speeds = {}
     for node in nodes:
         if node.speeds:
-            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0, absent=())
+            speed = node.speeds.get(version) or replace(
+                next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0, absent=()
+            )
             speeds[node.tier] = TierSpeed(speed, node.cores)
     return speeds
 
 
 def fit_profile_to_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Profile:
-    """Rescale a profile to these speeds; other tiers stay as they are.  The profile must record its speeds, as reference profiles do."""
+    """Rescale a profile to these speeds; other tiers stay as they are.
+
+    The profile must record its speeds, as reference profiles do.
+    """
     for tier, speed in speeds.items():
         profile = _change_speed(profile, tier, speed)
     return profile
@@ -54,7 +64,8 @@ def fit_profile_to_speeds(profile: Profile, speeds: dict[Tier, TierSpeed]) -> Pr
 def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     """Rescale one tier of a profile to its reported speed.
 
-    Codecs and look-ups follow the speed of decoding.  Decoding has one thread, so a request gains less from threads than its stages.
+    Codecs and look-ups follow the speed of decoding. Decoding has one thread, so a request gains
+    less from threads than its stages.
     """
     assert profile.speeds is not None, "it stems from a reference profile"
     speeds = dict(zip(TIERS, profile.speeds, strict=True))
@@ -63,24 +74,37 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     slowed = profile.scale_times({tier: now.decoding / before.decoding})
     variants = {}
     for name, info in profile.variants.items():
-        # [stages + exits]: the stages, then the heads.  The `+` below joins two tuples in that order.
-        factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(before, name, profile.exit_ends)
+        # [stages + exits]: the stages, then the heads. The `+` below joins two tuples in that
+        # order.
+        factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(
+            before, name, profile.exit_ends
+        )
         times_s = tuple((factors * (info.stage_s[tier] + info.head_s[tier])).tolist())
         stage_s = {**info.stage_s, tier: times_s[: profile.num_stages]}
         head_s = {**info.head_s, tier: times_s[profile.num_stages :]}
         variants[name] = replace(slowed.variants[name], stage_s=stage_s, head_s=head_s)
+
     whole_s = variants[profile.full_variant].sum_whole_s(tier)
     cores = reported.cores
     if slowed.files is not None and cores.speedup > 1:
         fixed_s, per_byte_s = slowed.files.decode_s[tier]
         threaded_share = whole_s / (whole_s + fixed_s + per_byte_s * slowed.input_bytes)
         cores = Cores(cores.number, 1 + threaded_share * (cores.speedup - 1))
+
     machine = replace(profile.machines[tier], full_model_s=whole_s, cores=cores)
-    return replace(slowed, variants=variants, machines={**profile.machines, tier: machine}, speeds=tuple(speeds.values()))
+    return replace(
+        slowed,
+        variants=variants,
+        machines={**profile.machines, tier: machine},
+        speeds=tuple(speeds.values()),
+    )
 
 
 def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:
-    """The cost model with these speeds.  Other tiers stay as they are, and so does a cost model that names no speeds of its own."""
+    """The cost model with these speeds.
+
+    Other tiers stay as they are, and so does a cost model that names no speeds of its own.
+    """
     if cost_model.speeds is None or not speeds:
         return cost_model
     before = dict(zip(TIERS, cost_model.speeds, strict=True))
@@ -88,54 +112,86 @@ def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostM
     return replace(
         cost_model,
         **{f"{tier}_s": _fit_times(cost_model, tier, before[tier], now[tier]) for tier in speeds},
-        files=cost_model.files and cost_model.files.slowed([now[tier].decoding / before[tier].decoding for tier in TIERS]),
+        files=cost_model.files
+        and cost_model.files.slowed([now[tier].decoding / before[tier].decoding for tier in TIERS]),
         speeds=tuple(now.values()),
-        tier_cores=tuple(speeds[tier].cores if tier in speeds else cost_model.cores(tier) for tier in TIERS),
+        tier_cores=tuple(
+            speeds[tier].cores if tier in speeds else cost_model.cores(tier) for tier in TIERS
+        ),
     )
 
 
 def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple[float, ...]:
-    """[V] a tier's times at its new speed.  A tier without stages only encodes an image, so it follows the speed of decoding."""
+    """[V] a tier's times at its new speed.
+
+    A tier without stages only encodes an image, so it follows the speed of decoding.
+    """
     index = TIERS.index(tier)
     decoding = now.decoding / before.decoding
-    # [4, V] for the V exit paths: 0, the cuts p and q, and the end.  Tier i runs the stages from row i to row i + 1, and none past the end.
-    bounds = np.minimum([0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends], model.exit_path_ends)
+    # [4, V] for the V exit paths: 0, the cuts p and q, and the end. Tier i runs the stages from row
+    # i to row i + 1, and none past the end.
+    bounds = np.minimum(
+        [0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends],
+        model.exit_path_ends,
+    )
     starts, stops = bounds[index : index + 2]
     factors = np.where(
-        starts < stops, _average_slowdowns(model, now, starts, stops) / _average_slowdowns(model, before, starts, stops), decoding
+        starts < stops,
+        _average_slowdowns(model, now, starts, stops)
+        / _average_slowdowns(model, before, starts, stops),
+        decoding,
     )
-    decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the image file
+    # The part of the tier's time that decodes the image file.
+    decoding_s = model.decoding_s[f"{tier}_s"]
     computing_s = np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
 
     # An escalation includes the time of its first step, which has another variant.
     escalations = np.array(model.escalations, int)
-    computing_s[escalations] = np.maximum(0.0, computing_s[escalations] - computing_s[escalations - 1])
+    computing_s[escalations] = np.maximum(
+        0.0, computing_s[escalations] - computing_s[escalations - 1]
+    )
     computing_s *= factors
     computing_s[escalations] += computing_s[escalations - 1]
     times_s = decoding * decoding_s + computing_s
     return tuple(times_s.tolist())
 
 
-def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
-    """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads that it runs after them."""
+def _average_slowdowns(
+    model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray
+) -> np.ndarray:
+    """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads
+    that it runs after them.
+    """
     decisions = model.exit_path_steps
     variants = np.array([decision.variant for decision in decisions])
     is_early = np.array([decision.early_exit for decision in decisions])
     exits = np.array([decision.exit for decision in decisions])
     num_stages = model.exit_ends[-1]
-    ends = np.array([*range(1, num_stages + 1), *model.exit_ends])  # the cut after each stage, and then the cut at each exit's head
+
+    # The cut after each stage, and then the cut at each exit's head.
+    ends = np.array([*range(1, num_stages + 1), *model.exit_ends])
     is_run = (starts[:, None] < ends) & (ends <= stops[:, None])  # [V, stages + exits]
-    # With early exit a request runs every head that it passes, and otherwise only that of its own exit.
-    is_run[:, num_stages:] &= is_early[:, None] | (exits[:, None] == np.arange(len(model.exit_ends)))
+
+    # With early exit a request runs every head that it passes, and otherwise only that of its own
+    # exit.
+    is_run[:, num_stages:] &= is_early[:, None] | (
+        exits[:, None] == np.arange(len(model.exit_ends))
+    )
     is_part = is_early | (stops - starts < num_stages)
     slowdowns = np.empty(len(decisions))
     for variant in set(variants.tolist()):
         has_variant = variants == variant
         slowdowns[has_variant] = speed.get_slowdown(variant)
-        # Where the reference times are known, a mean weighted by them replaces the slowdown of the whole variant.
+        # Where the reference times are known, a mean weighted by them replaces the slowdown of the
+        # whole variant.
         weights_s = is_run * dict(model.reference_s).get(variant, 0.0)
         is_known = weights_s.any(axis=1) & has_variant
-        slowdowns[is_known] = weights_s[is_known] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[is_known].sum(axis=1)
+        slowdowns[is_known] = (
+            weights_s[is_known]
+            @ list_slowdowns(speed, variant, model.exit_ends)
+            / weights_s[is_known].sum(axis=1)
+        )
+
         # A backend computes only the whole model, so parts of it have a further slowdown.
         slowdowns[has_variant & is_part] *= speed.find_parts_factor(variant, is_whole=False)
     return slowdowns

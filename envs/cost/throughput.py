@@ -11,17 +11,23 @@ from drlctl.runtime.messages import TIERS, Tier
 
 
 class Occupancy:
-    """The times for which the D decisions of a cost model occupy machines and links.  All arrays are [D, N]."""
+    """The times for which the D decisions of a cost model occupy machines and links.
+
+    All arrays are [D, N].
+    """
 
     def __init__(self, cost_model: CostModel) -> None:
-        self._loads_s = {tier: cost_model.mean(f"{tier}_s")[:, None] * cost_model.cores(tier).load_factor for tier in TIERS}
+        self._loads_s = {
+            tier: cost_model.mean(f"{tier}_s")[:, None] * cost_model.cores(tier).load_factor
+            for tier in TIERS
+        }
 
     def find_load_s(self, tier: Tier, state: Inputs) -> FloatArray:
         """The time by which a tier's backlog grows."""
         return self._loads_s[tier] * state[f"{tier}_time"]
 
     def find_bottleneck_s(self, state: Inputs, link_s: FloatArray) -> FloatArray:
-        """The time on the slowest resource.  `link_s`: that on the slower link."""
+        """The time on the slowest resource. `link_s`: that on the slower link."""
         for tier in TIERS:
             link_s = np.maximum(link_s, self.find_load_s(tier, state))
         return link_s

@@ -1,8 +1,9 @@
 """The training job beside a scenario's requests, with its measured durations and sizes.
 
-The job is federated learning on the nodes that also serve the requests.  Tau is the number of a client's local steps per round, and a
-policy may choose it.  `build_training_job` combines the scenario's settings with the profile's measurements into a `TrainingJob`, which
-describes the job for simulation.  Its `JobTraits` are the part that a policy needs, and a cost model stores them.
+The job is federated learning on the nodes that also serve the requests. Tau is the number of a
+client's local steps per round, and a policy may choose it. `build_training_job` combines the
+scenario's settings with the profile's measurements into a `TrainingJob`, which describes the job
+for simulation. Its `JobTraits` are the part that a policy needs, and a cost model stores them.
 """
 
 from __future__ import annotations
@@ -31,11 +32,20 @@ class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
     up_bytes: float
     """Size of the device's update on the wire."""
     initial_loss: float
-    """Loss before the first round.  Features have losses relative to it."""
+    """Loss before the first round. Features have losses relative to it."""
 
     def __post_init__(self) -> None:
-        if not self.taus or list(self.taus) != sorted(set(self.taus)) or self.taus[0] < 1 or self.tau not in self.taus:
-            raise InvalidProfile(f"a job's taus must rise from at least 1 and contain its first tau, got {self.taus} and {self.tau}")
+        if (
+            not self.taus
+            or list(self.taus) != sorted(set(self.taus))
+            or self.taus[0] < 1
+            or self.tau not in self.taus
+        ):
+            raise InvalidProfile(
+                f"a job's taus must rise from at least 1 and contain its first tau, got {self.taus}"
+                f" and {self.tau}"
+            )
+
         for name in ("step_s", "up_bytes", "initial_loss"):
             value = getattr(self, name)
             if not (math.isfinite(value) and value > 0):
@@ -55,13 +65,15 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     """The durations of one client's rounds, and the convergence of all clients together."""
 
     step_s: float
-    """Duration of a local step on the device without requests, with the device's emulated slowdown."""
+    """Duration of a local step on the device without requests, with the device's emulated slowdown.
+    """
     up_bytes: float
     """Size of the device's update on the wire."""
     down_bytes: float
     """Size of the global weights on the wire."""
     aggregation_s: float
-    """Time from the arrival of a round's last update at the edge until the next weights leave it."""
+    """Time from the arrival of a round's last update at the edge until the next weights leave it.
+    """
     num_clients: int
     learning_rate: float
     tau: int
@@ -76,7 +88,13 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
         initial_loss = float(self.convergence.initial_loss)
         step_s = float(self.step_s)  # JSON writes an int differently, which would change digests
         up_bytes = float(self.up_bytes)
-        return JobTraits(taus=self.taus, tau=self.tau, step_s=step_s, up_bytes=up_bytes, initial_loss=initial_loss)
+        return JobTraits(
+            taus=self.taus,
+            tau=self.tau,
+            step_s=step_s,
+            up_bytes=up_bytes,
+            initial_loss=initial_loss,
+        )
 
 
 def build_training_job(scenario: Scenario, profile: Profile) -> TrainingJob | None:
@@ -89,9 +107,16 @@ def build_training_job(scenario: Scenario, profile: Profile) -> TrainingJob | No
     again = f"measure it with `drlctl profile {scenario.name}`"
     measured = profile.job
     if measured is None or measured.loss_model is None:
-        raise InvalidProfile(f"scenario {scenario.name!r} has a training job, and the profile has no measurements of one; {again}")
+        raise InvalidProfile(
+            f"scenario {scenario.name!r} has a training job, and the profile has no measurements of"
+            f" one; {again}"
+        )
     if measured.digest != hash_job(scenario.fit):
-        raise InvalidProfile(f"the profile was measured with another training job than that of scenario {scenario.name!r}; {again}")
+        raise InvalidProfile(
+            "the profile was measured with another training job than that of scenario"
+            f" {scenario.name!r}; {again}"
+        )
+
     return TrainingJob(
         step_s=measured.step_s,
         up_bytes=measured.up_bytes,

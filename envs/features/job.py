@@ -1,9 +1,12 @@
-"""Features of the training job beside the requests: further state features, and one candidate for each tau.
+"""Features of the training job beside the requests: further state features, and one candidate for
+each tau.
 
-The agent chooses a tau when a round has begun, and again when its last choice is a second old.  A tau is then due.  At other requests
-the mask allows only the tau of the first round, and the action has no effect.
+The agent chooses a tau when a round has begun, and again when its last choice is a second old. A
+tau is then due. At other requests the mask allows only the tau of the first round, and the action
+has no effect.
 
-A `Field` has a name, a meaning, a unit by which the value is divided, and a range.  In the meanings, T is the workload's deadline.
+A `Field` has a name, a meaning, a unit by which the value is divided, and a range. In the meanings,
+T is the workload's deadline.
 """
 
 from __future__ import annotations
@@ -36,7 +39,9 @@ TAU_FIELDS = (
     Field("log_tau", "ln(tau)", "2", 0, BOUND),
     Field("log_change", "ln(tau / tau of the present round)", "2", -BOUND, BOUND),
     Field("compute", "ln(1 + time of so many steps / T)", "2", 0, BOUND),
-    Field("send", "ln(1 + time of the update on the uplink at its estimated rate / T)", "2", 0, BOUND),
+    Field(
+        "send", "ln(1 + time of the update on the uplink at its estimated rate / T)", "2", 0, BOUND
+    ),
     Field("uplink_share", "of a round's time in which the update is on the uplink", "1", 0, 1),
     Field("bias", "always 1", "1", 0, 1),
 )
@@ -54,8 +59,11 @@ class JobEncoder:
         self._compute_s = taus * traits.step_s
         self._distances = np.abs(np.log(taus / traits.tau)) / 2
 
-    def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
-        """The features of N states: JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the mask [N, taus].
+    def encode(
+        self, raw: RawState
+    ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
+        """The features of N states: JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the
+        mask [N, taus].
 
         States without a job count as before its first round.
         """
@@ -93,6 +101,7 @@ class JobEncoder:
         num_taus = len(self._traits.taus)
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)
         taus = np.empty((num, num_taus, len(TAU_FIELDS)))
+
         # The last index is the position in TAU_FIELDS.
         taus[:, :, 0] = self._distances
         taus[:, :, 1] = self._log_taus / 2

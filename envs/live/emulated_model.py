@@ -1,9 +1,11 @@
 """The models of emulated nodes, with the stage times of the profile that the simulators use.
 
-An emulated tier takes a multiple of the times in the model's manifest, which this host has measured.  A profile from another host has
-other proportions: its int8 variant may be much faster, for example.  So live nodes get a copy of the model with the profile's.
-Under a privacy limit, that copy also has the profile's privacy measurements, unless the model has its own.  It serves only experiments.
-A shipped profile allows every lossy decision.  So its copy has no measured agreements, by which nodes would refuse the simulator's actions.
+An emulated tier takes a multiple of the times in the model's manifest, which this host has
+measured. A profile from another host has other proportions: its int8 variant may be much faster,
+for example. So live nodes get a copy of the model with the profile's. Under a privacy limit, that
+copy also has the profile's privacy measurements, unless the model has its own. It serves only
+experiments. A shipped profile allows every lossy decision. So its copy has no measured agreements,
+by which nodes would refuse the simulator's actions.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ from drlctl.runtime.storage.files import get_cache_dir
 
 
 def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple[Path, ...]:
-    """The folders of the scenario's models.  Raises like `ensure_models`.
+    """The folders of the scenario's models. Raises like `ensure_models`.
 
-    A copy keeps the full model's time.  It keeps the version too, unless it loses its measured agreements.
+    A copy keeps the full model's time. It keeps the version too, unless it loses its measured
+    agreements.
     """
     source, *others = ensure_models(scenario.models)
     tier = next((tier for tier in TIERS if scenario.topology.tier(tier).emulated), None)
@@ -39,12 +42,17 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
     scale = manifest.full_reference_s / full.sum_whole_s(tier)
     changed = {}
     for name, info in profile.variants.items():
-        stages_s, heads_s = (tuple(round(scale * time_s, 9) for time_s in part[tier]) for part in (info.stage_s, info.head_s))
+        stages_s, heads_s = (
+            tuple(round(scale * time_s, 9) for time_s in part[tier])
+            for part in (info.stage_s, info.head_s)
+        )
         own = manifest.variants[name]
         if not np.allclose(stages_s + heads_s, own.stage_reference_s + own.head_reference_s):
             changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
         if scenario.workload.max_similarity < 1 and not own.reconstruction_ssim:
-            changed[name] = replace(changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim)
+            changed[name] = replace(
+                changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim
+            )
     evidence = None if profile.evidence is None else manifest.evidence
     if not changed and evidence == manifest.evidence:
         return source, *others
@@ -54,6 +62,10 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
         shutil.copytree(source, target, dirs_exist_ok=True)
         write_manifest(manifest, target)
 
-    copy = name_folder(get_cache_dir() / "emulated", manifest.model, hashlib.sha256(msgspec.json.encode(manifest)).hexdigest())
+    copy = name_folder(
+        get_cache_dir() / "emulated",
+        manifest.model,
+        hashlib.sha256(msgspec.json.encode(manifest)).hexdigest(),
+    )
     ensure_folder(copy, write)
     return copy, *others

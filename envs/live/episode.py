@@ -1,11 +1,16 @@
-"""The schedule of a live episode: which requests are due, which wait for the agent, and how long the workload has waited.
+"""The schedule of a live episode: which requests are due, which wait for the agent, and how long
+the workload has waited.
 
-A device waits for a decision only for `topology.decision_budget_s`.  If the agent takes longer, a workload that waits does this:
+A device waits for a decision only for `topology.decision_budget_s`. If the agent takes longer, a
+workload that waits does this:
 
-    stop       it sends nothing more, and withdraws the undecided requests.  The device's fallback runs them, but they do not count.
-    resume     when the agent is back and all requests have ended, it goes on at the arrival of the first withdrawn request.
+    stop       it sends nothing more, and withdraws the undecided requests. The device's fallback
+               runs them, but they do not count.
+    resume     when the agent is back and all requests have ended, it goes on at the arrival of the
+               first withdrawn request.
 
-`LiveSystem` (system.py) owns the sockets and the clock, and passes the time to the methods here.  None of them does I/O.
+`LiveSystem` (system.py) owns the sockets and the clock, and passes the time to the methods here.
+None of them does I/O.
 """
 
 from __future__ import annotations
@@ -22,9 +27,15 @@ from drlctl.runtime.messages import Decided, DecidedBy, Decision, Observation, e
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 
 EPISODE_BITS = 28
-"""Bits of an episode's number.  So wire ids are smaller than those of sessions (runtime/transport/session.py)."""
+"""Bits of an episode's number.
+
+So wire ids are smaller than those of sessions (runtime/transport/session.py).
+"""
 TIMELY_SHARE = 0.8
-"""Share of the device's decision budget within which a decision must be sent.  The rest is for transmitting observation and decision."""
+"""Share of the device's decision budget within which a decision must be sent.
+
+The rest is for transmitting observation and decision.
+"""
 
 
 class DueRequest(NamedTuple):
@@ -48,16 +59,32 @@ class _Question(NamedTuple):
 
 
 class LiveEpisode:
-    """The schedule and the progress of a running episode.  `waits`: whether the workload waits for a late agent."""
+    """The schedule and the progress of a running episode.
 
-    def __init__(self, scenario: Scenario, seed: int, number: int, requests: DrawnRequests, *, waits: bool = False) -> None:
+    `waits`: whether the workload waits for a late agent.
+    """
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        seed: int,
+        number: int,
+        requests: DrawnRequests,
+        *,
+        waits: bool = False,
+    ) -> None:
         self.requests = requests
-        self.background_s = draw_background(scenario.background, seed, float(self.requests.arrival_s[-1]))
+        self.background_s = draw_background(
+            scenario.background, seed, float(self.requests.arrival_s[-1])
+        )
         self.seed = seed
         self.number = number
-        """The episode's number in wire ids.  It rises on each resume, so that no node mistakes a repeated request for the withdrawn one."""
+        """The episode's number in wire ids.
+
+        It rises on each resume, so that no node mistakes a repeated request for the withdrawn one.
+        """
         self.zero_s = 0.0
-        """The episode's time zero on the caller's clock.  Waiting moves it."""
+        """The episode's time zero on the caller's clock. Waiting moves it."""
         self.num_events = 0
         """Number of sent messages plus number of ended requests."""
         self._waits = waits
@@ -67,9 +94,15 @@ class LiveEpisode:
         self._running: set[int] = set()
         """Requests that were sent and have not ended."""
         self._undecided: set[int] = set()
-        """Running requests for which the agent has not decided.  A stop moves them to `_withdrawn` and back into `_unsent`."""
+        """Running requests for which the agent has not decided.
+
+        A stop moves them to `_withdrawn` and back into `_unsent`.
+        """
         self._withdrawn: set[int] = set()
-        """Requests that were withdrawn and are not sent again yet.  They stay in `_running` until their first attempt ends."""
+        """Requests that were withdrawn and are not sent again yet.
+
+        They stay in `_running` until their first attempt ends.
+        """
         self._late_decisions: dict[int, Decision] = {}
         self._questions: deque[_Question] = deque()
         self._asked: _Question | None = None
@@ -102,7 +135,9 @@ class LiveEpisode:
     # ------------------------------------------------------------ sending
 
     def find_next_at_s(self) -> float:
-        """Time of the next message on the caller's clock; minus infinity if the workload can resume, infinity if nothing is due."""
+        """Time of the next message on the caller's clock; minus infinity if the workload can
+        resume, infinity if nothing is due.
+        """
         if self._is_stopped:
             if self._can_resume():
                 return -math.inf
@@ -114,6 +149,7 @@ class LiveEpisode:
         self._stop_if_late(at_s)
         if self._is_stopped or self._get_next_request_s() > at_s:
             return None
+
         index = self._unsent.popleft()
         due = DueRequest(index, index in self._withdrawn, self._late_decisions.pop(index, None))
         self._withdrawn.discard(index)
@@ -122,6 +158,7 @@ class LiveEpisode:
             self._undecided.add(index)
         else:
             self._timely.add(index)
+
         self.num_events += 1
         return due
 
@@ -146,23 +183,34 @@ class LiveEpisode:
     # ------------------------------------------------------------ receiving
 
     def add_observation(self, observation: Observation, at_s: float) -> None:
-        """Queue an observation with which the device asks for a decision.  It is ignored unless its request is undecided."""
+        """Queue an observation with which the device asks for a decision.
+
+        It is ignored unless its request is undecided.
+        """
         index = self.find_index(extract_request_id(observation.request_id))
         if index is not None and index in self._undecided:
-            self._questions.append(_Question(replace(observation, request_id=index), observation.request_id, at_s))
+            self._questions.append(
+                _Question(replace(observation, request_id=index), observation.request_id, at_s)
+            )
 
     def end_request(self, wire_id: int, at_s: float, decided_by: DecidedBy) -> int | None:
-        """Record the end of a request and return its index.  Returns None for a request that was withdrawn or is of another episode."""
+        """Record the end of a request and return its index.
+
+        Returns None for a request that was withdrawn or is of another episode.
+        """
         self._stop_if_late(at_s)
         index = self.find_index(wire_id)
         if index is None or index not in self._running:
             return None
+
         self._running.remove(index)
         self._undecided.discard(index)
         self.num_events += 1
         if index in self._withdrawn:
             return None
-        if decided_by == "fallback" and index not in self._timely:  # after a timely decision, it is a failover
+
+        # After a timely decision, it is a failover.
+        if decided_by == "fallback" and index not in self._timely:
             self._num_late += 1
         return index
 
@@ -186,7 +234,10 @@ class LiveEpisode:
         return self._asked.observation
 
     def decide(self, decision: Decision, at_s: float) -> Decided | None:
-        """The message with the agent's decision.  None if the request was withdrawn; the decision is then sent with its repetition."""
+        """The message with the agent's decision.
+
+        None if the request was withdrawn; the decision is then sent with its repetition.
+        """
         self._stop_if_late(at_s)
         assert self._asked is not None, "see awaits_decision"
         question = self._asked
@@ -195,6 +246,7 @@ class LiveEpisode:
         if index in self._withdrawn:
             self._late_decisions[index] = decision
             return None
+
         self._undecided.discard(index)
         if not self._is_late(question, at_s):
             self._timely.add(index)
@@ -206,7 +258,9 @@ class LiveEpisode:
         return at_s - question.at_s > TIMELY_SHARE * self._budget_s
 
     def _stop_if_late(self, at_s: float) -> None:
-        """Stop a workload that waits, and withdraw its undecided requests, if a question has been open for too long."""
+        """Stop a workload that waits, and withdraw its undecided requests, if a question has been
+        open for too long.
+        """
         if not self._waits or self._is_stopped:
             return
         waiting = (question for question in (self._asked, *self._questions) if question is not None)
@@ -222,7 +276,10 @@ class LiveEpisode:
         return self._is_stopped and self._asked is None and not self._running and bool(self._unsent)
 
     def resume(self, at_s: float) -> bool:
-        """Let a stopped workload go on if the agent is back and all requests have ended.  Returns whether it does."""
+        """Let a stopped workload go on if the agent is back and all requests have ended.
+
+        Returns whether it does.
+        """
         if not self._can_resume():
             return False
         delay_s = max(0.0, at_s - self._get_next_request_s())

@@ -1,11 +1,14 @@
 """The live system, which sends the requests of an episode to real nodes at their arrival times.
 
-A thread sends requests and receives outcomes while the agent computes.  After `reset`, the device sends an observation for each decision,
-and `execute` answers it.  In `play`, the device's own policy decides.  If a decision takes longer than `topology.decision_budget_s`,
-the device's fallback decides, and the request counts.  But with `waits`, the workload pauses and sends that request again (episode.py).
+A thread sends requests and receives outcomes while the agent computes. After `reset`, the device
+sends an observation for each decision, and `execute` answers it. In `play`, the device's own policy
+decides. If a decision takes longer than `topology.decision_budget_s`, the device's fallback
+decides, and the request counts. But with `waits`, the workload pauses and sends that request again
+(episode.py).
 
-Only the thread uses the sockets to the device and the edge that this system keeps open.  The caller's methods put orders into `_orders`,
-and wake the thread.  They then wait on the condition `_changed`, whose lock guards the episode and the ended requests.
+Only the thread uses the sockets to the device and the edge that this system keeps open. The
+caller's methods put orders into `_orders`, and wake the thread. They then wait on the condition
+`_changed`, whose lock guards the episode and the ended requests.
 """
 
 from __future__ import annotations
@@ -27,7 +30,13 @@ from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, build_job_access, make_live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
-from drlctl.envs.workload import BackgroundConfig, DrawnRequests, draw_requests, make_background_decision, make_background_work
+from drlctl.envs.workload import (
+    BackgroundConfig,
+    DrawnRequests,
+    draw_requests,
+    make_background_decision,
+    make_background_work,
+)
 from drlctl.runtime.artifacts.examples import Examples, load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS
@@ -73,7 +82,10 @@ class _EpisodeOrder(NamedTuple):
 
 
 class LiveSystem:
-    """A `System` that runs a scenario's workload on running nodes.  Leaving its `with` block closes it."""
+    """A `System` that runs a scenario's workload on running nodes.
+
+    Leaving its `with` block closes it.
+    """
 
     def __init__(
         self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
@@ -81,12 +93,16 @@ class LiveSystem:
         other_devices: Sequence[LiveSystem] = (), guest_requests: DrawnRequests | None = None, waits: bool = False,
         index: int = 0, keys: str = "",
     ) -> None:  # fmt: skip
-        """`job` runs beside the requests of every episode.  Closing the system also ends `job`, `nodes` and `other_devices`.
+        """`job` runs beside the requests of every episode.
 
-        `edge_address` receives the background load; empty for none.  `keys`: the folder of the keyring for the sockets.
-        `guest_requests`: fixed requests for each episode.  They make this system a guest on nodes that also serve others.
-        A guest's requests neither use, fill nor empty a cache.
-        `waits`: whether the workload waits for a late agent.  `index`: the device's index; each device has its own requests.
+        Closing the system also ends `job`, `nodes` and `other_devices`.
+
+        `edge_address` receives the background load; empty for none. `keys`: the folder of the
+        keyring for the sockets.
+        `guest_requests`: fixed requests for each episode. They make this system a guest on nodes
+        that also serve others. A guest's requests neither use, fill nor empty a cache.
+        `waits`: whether the workload waits for a late agent. `index`: the device's index; each
+        device has its own requests.
         """
         self._guest_requests = guest_requests
         self._is_guest = guest_requests is not None
@@ -102,10 +118,16 @@ class LiveSystem:
         self._nodes = nodes
         self._wants_objects = manifest.is_detector
         kind = KINDS[BOXES] if manifest.is_detector else make_prediction_kind(manifest)
-        self._judged_kind = kind if manifest.prediction_type != CLASS and examples.has_labels else None
-        """The kind of prediction, if judging it needs the output tensors; None for classes and for examples without labels."""
+        self._judged_kind = (
+            kind if manifest.prediction_type != CLASS and examples.has_labels else None
+        )
+        """The kind of prediction, if judging it needs the output tensors; None for classes and for
+        examples without labels.
+        """
         self._version = manifest.version
-        self._background = make_background_decision(scenario.background, manifest.model, manifest.exit_ends)
+        self._background = make_background_decision(
+            scenario.background, manifest.model, manifest.exit_ends
+        )
         self._changed = threading.Condition()
         self._ended: deque[Outcome] = deque()
         self._orders: deque[Decided | _EpisodeOrder] = deque()
@@ -113,18 +135,27 @@ class LiveSystem:
         self._started_seed: int | None = None
         """The seed of the current episode, once it has started on the nodes."""
         self._error: Exception | None = None
-        self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
+
+        # Random, because a device may still have ids of an earlier system.
+        self._number = secrets.randbits(EPISODE_BITS)
         """The number of the latest episode, which is a part of its requests' ids."""
         self._closing = False
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
             self._device = self._context.open_dealer(device_address)
             stack.callback(self._device.close)
-            self._edge = stack.enter_context(closing(self._context.open_dealer(edge_address))) if edge_address else None
+            self._edge = (
+                stack.enter_context(closing(self._context.open_dealer(edge_address)))
+                if edge_address
+                else None
+            )
             self._waker = Waker()
             stack.callback(self._waker.close)
-            self._poller = Poller([self._device, self._waker, *([self._edge] if self._edge is not None else [])])
+            self._poller = Poller(
+                [self._device, self._waker, *([self._edge] if self._edge is not None else [])]
+            )
             self._stack = stack.pop_all()
+
         self._thread = threading.Thread(target=self._run, name="live-system", daemon=True)
         self._thread.start()
 
@@ -133,60 +164,96 @@ class LiveSystem:
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.
 
-        `tau`: the rule that sets the training job's tau; None: the job's own rule.
-        On a busy host the device's fallback may decide all requests before this process runs.  Then the episode starts again, at most
-        MAX_STARTS times in all.
+        `tau`: the rule that sets the training job's tau; None: the job's own rule. On a busy host
+        the device's fallback may decide all requests before this process runs. Then the episode
+        starts again, at most MAX_STARTS times in all.
         """
         for _ in range(MAX_STARTS - 1):
             step = self._begin(seed, tau)
-            all_missed = step.observation is None and any(outcome.decided_by == "fallback" for outcome in step.outcomes)
+            all_missed = step.observation is None and any(
+                outcome.decided_by == "fallback" for outcome in step.outcomes
+            )
             if not all_missed:
                 return step
         return self._begin(seed, tau)
 
-    def play(self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
-        """Run a whole episode in which the device's released policy decides, and return all outcomes."""
+    def play(
+        self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None
+    ) -> SystemStep:
+        """Run a whole episode in which the device's released policy decides, and return all
+        outcomes.
+        """
         return self._begin(seed, tau, decides=False, count=count)
 
-    def _begin(self, seed: int, tau: TauSpec | None, *, decides: bool = True, count: Callable[[int], None] | None = None) -> SystemStep:
+    def _begin(
+        self,
+        seed: int,
+        tau: TauSpec | None,
+        *,
+        decides: bool = True,
+        count: Callable[[int], None] | None = None,
+    ) -> SystemStep:
         if self._is_guest:
             self._drain()
-        start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, decides=decides, is_guest=self._is_guest)
+        start = StartEpisode(
+            seed=seed, starts_in_s=PREPARE_S, decides=decides, is_guest=self._is_guest
+        )
         with self._changed:
             self._raise_if_failed()
             # Go on from the last episode's own number, because each resume has raised it.
-            self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
+            self._number = (
+                (self._episode.number if self._episode is not None else self._number) + 1
+            ) % (1 << EPISODE_BITS)
             self._episode = self._started_seed = None  # an abandoned episode sends no more requests
-        requests = self._guest_requests or draw_requests(self.scenario.workload, seed, len(self._examples.labels), self._index)
+
+        requests = self._guest_requests or draw_requests(
+            self.scenario.workload, seed, len(self._examples.labels), self._index
+        )
         episode = LiveEpisode(self.scenario, seed, self._number, requests, waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
             self._restart_other_clients(self.job, seed)
+
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
-        self._await(lambda: self._started_seed == seed, RESPONSE_S, "the nodes did not start the episode")
+        self._await(
+            lambda: self._started_seed == seed, RESPONSE_S, "the nodes did not start the episode"
+        )
         return self.wait(count)
 
     def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
-        """Give the job's other clients the uplinks of this seed, so that all policies have the same ones."""
+        """Give the job's other clients the uplinks of this seed, so that all policies have the same
+        ones.
+        """
         for place in job.places.values():
             if place.client > 0:
                 with Session(self._context, place.address) as device:
                     device.send(StartEpisode(seed=seed, starts_in_s=PREPARE_S, is_guest=True))
                     if device.receive(RESPONSE_S) is None:
-                        raise SystemFailure(f"the training job's client at {place.address} did not start the episode in {RESPONSE_S:g} s")
+                        raise SystemFailure(
+                            f"the training job's client at {place.address} did not start the"
+                            f" episode in {RESPONSE_S:g} s"
+                        )
 
     def _drain(self) -> None:
-        """Wait for a message to the cloud and back.  Real links cannot drop what the last episode has left on them."""
+        """Wait for a message to the cloud and back.
+
+        Real links cannot drop what the last episode has left on them.
+        """
         with Session(self._context, self._device.address) as device:
             for _ in range(round(DRAIN_S / RESPONSE_S)):  # an outage may lose the message
                 device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
                 if device.receive(RESPONSE_S) is not None:
                     return
-        raise SystemFailure(f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows what is down")
+        raise SystemFailure(
+            f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows"
+            " what is down"
+        )
 
     def execute(self, decision: Decision) -> SystemStep:
-        """Send the decision for the observed request to the device, and wait for the next request or the end of the episode."""
+        """Send the decision for the observed request to the device, and wait for the next request
+        or the end of the episode.
+        """
         with self._changed:
             if self._episode is None or not self._episode.awaits_decision:
                 raise SystemFailure("no request awaits a decision; call reset first")
@@ -196,7 +263,9 @@ class LiveSystem:
         return self.wait()
 
     def wait(self, count: Callable[[int], None] | None = None) -> SystemStep:
-        """Wait until a request needs a decision or the episode is over.  `count` gets the number of outcomes meanwhile.
+        """Wait until a request needs a decision or the episode is over.
+
+        `count` gets the number of outcomes meanwhile.
 
         Raises SystemFailure if no outcome arrives for a request's timeout plus RESPONSE_S.
         """
@@ -204,6 +273,7 @@ class LiveSystem:
             episode = self._episode
             if episode is None:
                 raise SystemFailure("no episode runs; call reset first")
+
             workload = self.scenario.workload
             patience_s = workload.deadline_s + workload.grace_s + RESPONSE_S
             last_s = time.perf_counter()
@@ -222,7 +292,10 @@ class LiveSystem:
                 # Silence counts from the last event, but not before the next request is due.
                 quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
                 if quiet_s > patience_s:
-                    raise SystemFailure(f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s")
+                    raise SystemFailure(
+                        "requests have no outcome, and the nodes have sent nothing for"
+                        f" {quiet_s:.1f} s"
+                    )
                 if not self._changed.wait(1.0) and self._nodes is not None:
                     self._nodes.check()
 
@@ -231,7 +304,11 @@ class LiveSystem:
         self._ended.clear()
         drop = self.job.take_loss_drop() if self.job is not None else 0.0
         return SystemStep(
-            observation=observation, outcomes=outcomes, loss_drop=drop, waited_s=episode.take_waited_s(), num_late=episode.take_num_late()
+            observation=observation,
+            outcomes=outcomes,
+            loss_drop=drop,
+            waited_s=episode.take_waited_s(),
+            num_late=episode.take_num_late(),
         )
 
     def job_report(self) -> JobReport | None:
@@ -241,7 +318,10 @@ class LiveSystem:
         return self.job.report
 
     def close(self) -> None:
-        """End the thread, the job and the nodes, and close the sockets.  Further calls do nothing."""
+        """End the thread, the job and the nodes, and close the sockets.
+
+        Further calls do nothing.
+        """
         for system in self.other_devices:
             system.close()
         if not self._closing:
@@ -279,9 +359,11 @@ class LiveSystem:
             self._poller.wait(min(rest_s - SPIN_S, 1.0))
         elif rest_s > 0 and not self._poller.wait(0):
             time.sleep(rest_s)  # the poller's resolution is only a millisecond
+
         self._waker.clear()
         while self._orders:
             self._execute_order(self._orders.popleft())
+
         if (episode := self._episode) is not None:
             self._send_due(episode)
         self._receive()
@@ -291,13 +373,15 @@ class LiveSystem:
             self._device.send(to_frames(order))
         else:
             self._send(self._device, to_frames(order.start))
-            if len(order.episode.background_s):  # drops background requests of the last episode that still wait there
+            # Drops background requests of the last episode that still wait there.
+            if len(order.episode.background_s):
                 self._send(self._edge, to_frames(order.start))
             order.episode.zero_s = time.perf_counter() + order.start.starts_in_s
             with self._changed:
                 self._ended.clear()
                 self._episode = order.episode
-                if self._is_guest:  # the upstream nodes may be cut off, and requests arrive all the same
+                # The upstream nodes may be cut off, and requests arrive all the same.
+                if self._is_guest:
                     self._started_seed = order.start.seed
                     self._changed.notify_all()
 
@@ -307,8 +391,15 @@ class LiveSystem:
             has_resumed = episode.resume(now_s)
             requests = list(iter(lambda: episode.take_request(now_s), None))
             background = list(iter(lambda: episode.take_background(now_s), None))
+
         if has_resumed and any(link.emulated for link in self.scenario.topology.links.values()):
-            self._send(self._device, to_frames(ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))))
+            self._send(
+                self._device,
+                to_frames(
+                    ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))
+                ),
+            )
+
         for due in requests:
             inputs = self._make_inputs(episode, due.number)
             submit = Submit(
@@ -320,23 +411,36 @@ class LiveSystem:
                 waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
-                fresh=self._is_guest or due.is_repeated,  # or else the prediction to the withdrawn request would be reused
+                # Or else the prediction to the withdrawn request would be reused.
+                fresh=self._is_guest or due.is_repeated,
                 with_output=self._judged_kind is not None,
                 wants_objects=self._wants_objects,
                 version=self._version,
             )
             self._send(self._device, to_frames(submit, inputs))
+
         for index in background:
-            work = make_background_work(self.scenario.background, self._background, episode.make_wire_id(index))
-            self._send(self._edge, to_frames(work, self._examples.inputs(index % len(self._examples.labels))))
+            work = make_background_work(
+                self.scenario.background, self._background, episode.make_wire_id(index)
+            )
+            self._send(
+                self._edge,
+                to_frames(work, self._examples.inputs(index % len(self._examples.labels))),
+            )
 
     def _make_inputs(self, episode: LiveEpisode, index: int) -> list[np.ndarray]:
         """The tensors of a request."""
         example = episode.requests.example[index]
         if not episode.requests.perturbed[index]:
             return self._examples.get_sent_inputs(example)
+
         image, *others = self._examples.inputs(example)
-        perturbed = perturb_image(self.scenario.workload.inputs, episode.seed, self._index * self.num_requests + index, image)
+        perturbed = perturb_image(
+            self.scenario.workload.inputs,
+            episode.seed,
+            self._index * self.num_requests + index,
+            image,
+        )
         if self._examples.count_file_bytes() is not None:
             perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
         return [perturbed, *others]
@@ -347,7 +451,9 @@ class LiveSystem:
         until_s = time.perf_counter() + RESPONSE_S
         while not dealer.send(frames):  # fails until the connection is there
             if time.perf_counter() > until_s or self._closing:
-                raise SystemFailure(f"a node accepted no message within {RESPONSE_S:g} s; is its process running?")
+                raise SystemFailure(
+                    f"a node accepted no message within {RESPONSE_S:g} s; is its process running?"
+                )
             self._poller.wait(0.001)
 
     def _receive(self) -> None:
@@ -361,6 +467,7 @@ class LiveSystem:
                 with self._changed:
                     self._started_seed = message.seed
                     self._changed.notify_all()
+
         while self._edge is not None and self._edge.recv() is not None:
             pass  # nothing needs the predictions to the background load
 
@@ -375,29 +482,43 @@ class LiveSystem:
             episode = self._episode
             if (
                 episode is not None
-                and (index := episode.end_request(outcome.request_id, time.perf_counter(), outcome.decided_by)) is not None
+                and (
+                    index := episode.end_request(
+                        outcome.request_id, time.perf_counter(), outcome.decided_by
+                    )
+                )
+                is not None
             ):
                 self._ended.append(self._complete_outcome(outcome, prediction, episode, index))
                 self._changed.notify_all()
 
-    def _complete_outcome(self, outcome: Outcome, prediction: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
-        """Add the latency on the client's clock, the correctness of the prediction, and the profile's leakage."""
+    def _complete_outcome(
+        self, outcome: Outcome, prediction: Sequence[np.ndarray], episode: LiveEpisode, index: int
+    ) -> Outcome:
+        """Add the latency on the client's clock, the correctness of the prediction, and the
+        profile's leakage.
+        """
         latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
-        # The client's part of the breakdown gets the rest of the latency, so that the parts still add up.
+
+        # The client's part of the breakdown gets the rest of the latency, so that the parts still
+        # add up.
         elsewhere_s = outcome.breakdown.total_s() - outcome.breakdown.client_s
         if self._profile is None:
             leakage = outcome.leakage
         else:
             leakage = self._profile.find_leakage(outcome)
+
         label = self._examples.labels[episode.requests.example[index]]
         if self._judged_kind is not None:
             right = self._judged_kind.is_right(prediction, label) if prediction else None
-        elif outcome.prediction is not None and label >= 0:  # the examples of a model without data have no labels
+        # The examples of a model without data have no labels.
+        elif outcome.prediction is not None and label >= 0:
             right = bool(outcome.prediction == label)
         else:
             right = None
+
         return replace(
             outcome,
             request_id=index,
@@ -409,7 +530,9 @@ class LiveSystem:
 
     def _await(self, condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
         with self._changed:
-            if not self._changed.wait_for(lambda: self._error is not None or condition(), timeout_s):
+            if not self._changed.wait_for(
+                lambda: self._error is not None or condition(), timeout_s
+            ):
                 if self._nodes is not None:
                     self._nodes.check()
                 raise SystemFailure(f"{failure} within {timeout_s:g} s")
@@ -433,15 +556,20 @@ def launch_live(
     cost_model: str = "",
     waits: bool = False,
 ) -> LiveSystem:
-    """Start the scenario's nodes and connect to them.  The models are built if the cache does not have them.
+    """Start the scenario's nodes and connect to them.
 
-    With several devices (`topology.num_devices`) this is the system of the first one, and `other_devices` has those of the others.  Only
-    the first one sends the background load.  With a training job, there is a device node for each of its clients.
-    `waits`: whether the workload waits for a late agent.  Raises InvalidProfile for a model that is only a table.
+    The models are built if the cache does not have them.
+
+    With several devices (`topology.num_devices`) this is the system of the first one, and
+    `other_devices` has those of the others. Only the first one sends the background load. With a
+    training job, there is a device node for each of its clients.
+    `waits`: whether the workload waits for a late agent. Raises InvalidProfile for a model that is
+    only a table.
     """
     require_posix()
     if profile is not None:
         profile.check_runs_live()
+
     model_dirs = ensure_emulated_models(scenario, profile)
     nodes = launch_nodes(
         scenario.topology,
@@ -456,9 +584,18 @@ def launch_live(
 
 
 def connect_live(
-    scenario: Scenario, nodes: RunningNodes, profile: Profile | None, split: str, *, waits: bool = False, keys: str = ""
+    scenario: Scenario,
+    nodes: RunningNodes,
+    profile: Profile | None,
+    split: str,
+    *,
+    waits: bool = False,
+    keys: str = "",
 ) -> LiveSystem:
-    """Connect a live system to the scenario's running nodes.  Closing it stops them.  `keys`: the keys for the first edge."""
+    """Connect a live system to the scenario's running nodes.
+
+    Closing it stops them. `keys`: the keys for the first edge.
+    """
     other_devices: list[LiveSystem] = []
     try:
         model_dir, *_ = ensure_emulated_models(scenario, profile)
@@ -467,7 +604,18 @@ def connect_live(
         alone = replace(scenario, background=BackgroundConfig())
         for index, name in enumerate(scenario.topology.list_names("device")[1:], start=1):
             address = nodes.addresses[name]
-            other_devices.append(LiveSystem(alone, address, "", manifest, examples, profile=profile, waits=waits, index=index))
+            other_devices.append(
+                LiveSystem(
+                    alone,
+                    address,
+                    "",
+                    manifest,
+                    examples,
+                    profile=profile,
+                    waits=waits,
+                    index=index,
+                )
+            )
         return LiveSystem(
             scenario,
             nodes.device_address,

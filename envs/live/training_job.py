@@ -28,7 +28,10 @@ POLL_S = 0.2
 
 
 class LiveJob:
-    """A training job on running nodes.  A thread follows its progress.  Leaving the `with` block ends both."""
+    """A training job on running nodes.
+
+    A thread follows its progress. Leaving the `with` block ends both.
+    """
 
     def __init__(
         self,
@@ -38,8 +41,12 @@ class LiveJob:
         start: Sequence[np.ndarray] = (),
         keys: str = "",
     ) -> None:
-        """`places`: the role of each node.  `is_gone`: whether a node's process has ended.  `start` and `keys` go to FitSession."""
-        self._job = replace(job, folder="")  # without a folder, no episode resumes the weights of another
+        """`places`: the role of each node.
+
+        `is_gone`: whether a node's process has ended. `start` and `keys` go to FitSession.
+        """
+        # Without a folder, no episode resumes the weights of another.
+        self._job = replace(job, folder="")
         self.config = self._job
         """The job as the nodes got it at the last `begin`."""
         self.start = start
@@ -58,9 +65,11 @@ class LiveJob:
         self._decided_tau: int | None = None
 
     def begin(self, number: int, tau: TauSpec | None = None) -> None:
-        """Start the job of episode `number`, and wait until all nodes have loaded the network and their data.
+        """Start the job of episode `number`, and wait until all nodes have loaded the network and
+        their data.
 
-        `tau`: the rule that sets the job's tau; None: the one in the job.  Raises SystemFailure if the job does not start.
+        `tau`: the rule that sets the job's tau; None: the one in the job. Raises SystemFailure if
+        the job does not start.
         """
         self.end()
         self._stopping.clear()
@@ -70,7 +79,9 @@ class LiveJob:
         self._decided_tau = None
         job = replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
         self.config = job
-        self._thread = threading.Thread(target=self._watch, args=(job,), name="live-job", daemon=True)
+        self._thread = threading.Thread(
+            target=self._watch, args=(job,), name="live-job", daemon=True
+        )
         self._thread.start()
         patience_s = PREPARE_S + PREPARE_NODE_S * len(self.places)
         with self._changed:
@@ -86,9 +97,14 @@ class LiveJob:
             return tuple(self._records[number] for number in sorted(self._records))
 
     def wait(self, num_rounds: int, timeout_s: float) -> None:
-        """Wait for `num_rounds` rounds, but at most `timeout_s`.  Raises SystemFailure if the job failed."""
+        """Wait for `num_rounds` rounds, but at most `timeout_s`.
+
+        Raises SystemFailure if the job failed.
+        """
         with self._changed:
-            self._changed.wait_for(lambda: len(self._records) >= num_rounds or self._error is not None, timeout_s)
+            self._changed.wait_for(
+                lambda: len(self._records) >= num_rounds or self._error is not None, timeout_s
+            )
             self._raise_if_failed()
 
     @property
@@ -108,18 +124,27 @@ class LiveJob:
             )  # fmt: skip
 
     def fetch_weights(self) -> tuple[np.ndarray, np.ndarray]:
-        """The server's latest weights float32 [P], and the frozen ones float32 [F].  Raises like `download_weights`."""
+        """The server's latest weights float32 [P], and the frozen ones float32 [F].
+
+        Raises like `download_weights`.
+        """
         with FitSession(self.config, self.places, self._is_gone, keys=self._keys) as session:
             weights, frozen = session.download_weights()
         return weights, frozen
 
     def decide(self, tau: int) -> None:
-        """Set the tau of the next rounds, if the job's rule is "decided".  The job fails if the tau is invalid."""
+        """Set the tau of the next rounds, if the job's rule is "decided".
+
+        The job fails if the tau is invalid.
+        """
         with self._changed:
             self._decided_tau = tau
 
     def take_loss_drop(self) -> float:
-        """Decrease of the loss on the test split since the last call.  Raises SystemFailure if the job failed."""
+        """Decrease of the loss on the test split since the last call.
+
+        Raises SystemFailure if the job failed.
+        """
         with self._changed:
             self._raise_if_failed()
             drop = self._reported_loss - self._loss
@@ -127,7 +152,7 @@ class LiveJob:
             return drop
 
     def end(self) -> None:
-        """Stop the job on all nodes, and wait for the thread.  Further calls do nothing."""
+        """Stop the job on all nodes, and wait for the thread. Further calls do nothing."""
         if self._thread is not None:
             self._stopping.set()
             self._thread.join()
@@ -141,13 +166,17 @@ class LiveJob:
 
     def _raise_if_failed(self) -> None:
         if self._error is not None:
-            raise SystemFailure(f"the training job beside the requests failed: {self._error}") from self._error
+            raise SystemFailure(
+                f"the training job beside the requests failed: {self._error}"
+            ) from self._error
 
     # ------------------------------------------------------------ the thread
 
     def _watch(self, job: FitJob) -> None:
         try:
-            with FitSession(job, self.places, self._is_gone, keys=self._keys, start=self.start) as session:
+            with FitSession(
+                job, self.places, self._is_gone, keys=self._keys, start=self.start
+            ) as session:
                 try:
                     session.start(given_up=self._stopping.is_set)
                     self._poll(session)
@@ -193,8 +222,10 @@ class LiveJob:
             self._loss = record.test_loss if record.test_loss is not None else self._loss
 
 
-def make_live_job(scenario: Scenario, nodes: RunningNodes, profile: Profile | None = None) -> LiveJob | None:
-    """The scenario's training job on its running nodes, or None.  Raises like `build_model_job`.
+def make_live_job(
+    scenario: Scenario, nodes: RunningNodes, profile: Profile | None = None
+) -> LiveJob | None:
+    """The scenario's training job on its running nodes, or None. Raises like `build_model_job`.
 
     Emulated devices take the profile's time for a step, as in the simulators.
     """
@@ -207,16 +238,23 @@ def make_live_job(scenario: Scenario, nodes: RunningNodes, profile: Profile | No
         job = replace(job, local=replace(job.local, step_s=profile.job.step_s))
     for line in describe_left_out(job.data, job.model_facts):
         log.warning("the job leaves out %s", line)
-    return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys)
+    return LiveJob(
+        job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys
+    )
 
 
 def build_job_access(scenario: Scenario) -> TrainingAccess:
-    """The permissions that the scenario's nodes need for its training job.  Raises like `build_model_job`.
+    """The permissions that the scenario's nodes need for its training job.
 
-    The job's data source is also listed under the model's name, because `drlctl fit` asks a site's devices for data by that name.
+    Raises like `build_model_job`.
+
+    The job's data source is also listed under the model's name, because `drlctl fit` asks a site's
+    devices for data by that name.
     """
     fit = scenario.fit
-    access = make_access([_attach_model(fit)[0] if fit.model else replace(fit, network=NetworkSpec())])
+    access = make_access(
+        [_attach_model(fit)[0] if fit.model else replace(fit, network=NetworkSpec())]
+    )
     if fit.data.source in access.data:
         access.data[fit.model or scenario.model] = fit.data.source
     return access

@@ -1,1 +1,3 @@
-"""The simulators: a fast compiled one, and an event-driven one that runs the nodes' own state machines."""
+"""The simulators: a fast compiled one, and an event-driven one that runs the nodes' own state
+machines.
+"""

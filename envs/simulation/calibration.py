@@ -1,14 +1,17 @@
-"""Calibration of the simulators: the speeds of real machines and the runtime's overheads, fitted to requests on the live system.
+"""Calibration of the simulators: the speeds of real machines and the runtime's overheads, fitted to
+requests on the live system.
 
-The load is so light that requests hardly ever wait.  Then the difference between live and simulated latency is the overhead of
-processes, sockets and scheduling, which is about constant for each link.
+The load is so light that requests hardly ever wait. Then the difference between live and simulated
+latency is the overhead of processes, sockets and scheduling, which is about constant for each link.
 
 `calibrate` takes these steps, and repeats them if the host disturbed the measurement:
 
 1. Send requests to the live system, with device-only, edge-only and cloud-only decisions in turn.
-2. Correct the speeds and links of the profile by what these requests have met (`fit_speeds_and_links`).
-3. Replay the requests in the event-driven simulator without overheads.  The differences give the overheads (`fit_overheads`).
-4. Replay them with these overheads.  The differences that remain are the `Residuals`.
+2. Correct the speeds and links of the profile by what these requests have met
+   (`fit_speeds_and_links`).
+3. Replay the requests in the event-driven simulator without overheads. The differences give the
+   overheads (`fit_overheads`).
+4. Replay them with these overheads. The differences that remain are the `Residuals`.
 """
 
 from __future__ import annotations
@@ -47,7 +50,10 @@ DEADLINE_S = 3.0
 CALIBRATION_SEED = 424242
 NUM_ATTEMPTS = 3
 DISTURBED_FRACTION = 0.25
-"""A measurement with a larger median relative error is repeated.  On an idle host it is a few percent."""
+"""A measurement with a larger median relative error is repeated.
+
+On an idle host it is a few percent.
+"""
 BUSY_FRACTION = 0.05
 """Median relative error above which `Residuals.describe_inaccuracy` warns."""
 
@@ -63,22 +69,31 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
     simulated_joules: float = 0.0
     """Device energy of the same requests in the calibrated simulator."""
     host_steal: float | None = None
-    """Steal time during the live requests, as a share of processor time; None if the system does not report it."""
+    """Steal time during the live requests, as a share of processor time.
+
+    It is None if the system does not report it.
+    """
 
     def describe_inaccuracy(self) -> list[str]:
-        """A warning if the calibrated simulator is inaccurate, which is usual on a busy machine; else empty."""
+        """A warning if the calibrated simulator is inaccurate, which is usual on a busy machine;
+        else empty.
+        """
         if self.median_abs_fraction <= BUSY_FRACTION:
             return []
         return [
-            f"the calibrated simulator is off by {self.median_abs_fraction:.1%}: the machine was probably busy;"
-            " repeat this on an idle machine for reliable results"
+            (
+                f"the calibrated simulator is off by {self.median_abs_fraction:.1%}: the machine"
+                " was probably busy; repeat this on an idle machine for reliable results"
+            )
         ]
 
 
 def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
-    """The scenario with a light load, and without caches, tenants, privacy limit, background load and training job.
+    """The scenario with a light load, and without caches, tenants, privacy limit, background load
+    and training job.
 
-    If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
+    If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower
+    rate.
     """
     stretch = 1.0
     fewest = 0
@@ -87,6 +102,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         info = profile.variants[decisions[0].variant]
         stretch = max(1.0, info.sum_whole_s("device") / USUAL_S)
         fewest = (FEWEST_SAMPLES + 2) * len(decisions)
+
     workload = replace(
         scenario.workload,
         num_requests=max(fewest, round(NUM_REQUESTS / stretch)),
@@ -97,27 +113,41 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         max_similarity=1.0,
     )
     topology = scenario.topology.strip_reuse().strip_sharing()
-    return replace(scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None)
+    return replace(
+        scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None
+    )
 
 
 def list_calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
-    """Device-only, edge-only and cloud-only with each variant, the slowest first.  Emulated tiers need only the fastest variant."""
-    variants = sorted(profile.variants, key=lambda name: -profile.variants[name].sum_whole_s("device"))
+    """Device-only, edge-only and cloud-only with each variant, the slowest first.
+
+    Emulated tiers need only the fastest variant.
+    """
+    variants = sorted(
+        profile.variants, key=lambda name: -profile.variants[name].sum_whole_s("device")
+    )
     if all(machine.emulated for machine in profile.machines.values()):
         variants = variants[-1:]
-    return tuple(decision for variant in variants for decision in profile.list_tier_decisions(variant))
+    return tuple(
+        decision for variant in variants for decision in profile.list_tier_decisions(variant)
+    )
 
 
 def get_max_attempts(scenario: Scenario) -> int:
-    """Largest number of measurements of a part of a profile.  It is 1 if the scenario has `evaluation.max_repeats = 0`."""
+    """Largest number of measurements of a part of a profile.
+
+    It is 1 if the scenario has `evaluation.max_repeats = 0`.
+    """
     return min(NUM_ATTEMPTS, 1 + scenario.evaluation.max_repeats)
 
 
 def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
-    """Fit speeds and overheads to one episode on `live`, a system of `make_calibration_scenario(scenario, profile)`.
+    """Fit speeds and overheads to one episode on `live`, a system of
+    `make_calibration_scenario(scenario, profile)`.
 
-    The measurement is repeated, up to `get_max_attempts` in all, if the overheads exceed the scenario's deadline, or if the steal time
-    or the residuals are too large and it took less than `LONG_S`.  The smallest overheads count, because a busy host only increases them.
+    The measurement is repeated, up to `get_max_attempts` in all, if the overheads exceed the
+    scenario's deadline, or if the steal time or the residuals are too large and it took less than
+    `LONG_S`. The smallest overheads count, because a busy host only increases them.
     Raises SystemFailure if even these exceed the deadline.
     """
     attempts: list[tuple[Profile, Residuals]] = []
@@ -125,23 +155,32 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
         began_s = time.perf_counter()
         attempts.append(_calibrate_once(profile, scenario, live))
         calibrated, fit = attempts[-1]
-        undisturbed = fit.median_abs_fraction <= DISTURBED_FRACTION and not is_disturbed(fit.host_steal)
+        undisturbed = fit.median_abs_fraction <= DISTURBED_FRACTION and not is_disturbed(
+            fit.host_steal
+        )
         is_long = time.perf_counter() - began_s > LONG_S
         if (undisturbed or is_long) and calibrated.overheads.base_s < scenario.workload.deadline_s:
             return attempts[-1]
+
     calibrated, fit = min(attempts, key=lambda attempt: _sum_overheads_s(attempt[0].overheads))
     if calibrated.overheads.base_s >= scenario.workload.deadline_s:
         raise SystemFailure(
-            f"this host is too busy to measure: in {len(attempts)} attempt(s) the overhead of a request was at least"
-            f" {calibrated.overheads.base_s:.2f} s, and the deadline is {scenario.workload.deadline_s:g} s;"
-            " profile again when the host is idle"
+            f"this host is too busy to measure: in {len(attempts)} attempt(s) the overhead of a"
+            f" request was at least {calibrated.overheads.base_s:.2f} s, and the deadline is"
+            f" {scenario.workload.deadline_s:g} s; profile again when the host is idle"
         )
     return calibrated, fit
 
 
-def _pair_answered(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> list[tuple[Outcome, Outcome]]:
+def _pair_answered(
+    live: dict[int, Outcome], simulated: dict[int, Outcome]
+) -> list[tuple[Outcome, Outcome]]:
     """The live and the simulated outcome of each request that has a prediction in both."""
-    pairs = [(outcome, simulated[request_id]) for request_id, outcome in live.items() if request_id in simulated]
+    pairs = [
+        (outcome, simulated[request_id])
+        for request_id, outcome in live.items()
+        if request_id in simulated
+    ]
     return [(real, modelled) for real, modelled in pairs if real.status == modelled.status == "ok"]
 
 
@@ -149,61 +188,95 @@ def _sum_overheads_s(overheads: Overheads) -> float:
     return overheads.base_s + overheads.uplink_s + overheads.wan_s
 
 
-def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
+def _calibrate_once(
+    profile: Profile, scenario: Scenario, live: System
+) -> tuple[Profile, Residuals]:
     meter = StealMeter()
     measured, observations = _measure(live, list_calibration_decisions(profile))
     steal = meter.fraction()
     light_load = make_calibration_scenario(scenario, profile)
-    requests = [(seen, summarise_outcome(seen.request_id, measured[seen.request_id])) for seen in observations]
+    requests = [
+        (seen, summarise_outcome(seen.request_id, measured[seen.request_id]))
+        for seen in observations
+    ]
     profile = fit_speeds_and_links(profile, light_load, requests)
     without_overheads = replace(profile, overheads=Overheads())
-    calibrated = replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
-    return calibrated, replace(compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
+    calibrated = replace(
+        profile,
+        overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)),
+    )
+    return calibrated, replace(
+        compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal
+    )
 
 
-def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
-    """Fit the profile to the speeds and median link estimates that these requests have met.  Emulated tiers keep their speeds.
+def fit_speeds_and_links(
+    profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]
+) -> Profile:
+    """Fit the profile to the speeds and median link estimates that these requests have met.
 
-    The nodes' own speeds need this correction: they report only notable changes, and measure in a loop with the weights in the cache.
-    A variant with few requests gets the correction of all requests of its tier.  A profile that names no speeds stays as it is.
+    Emulated tiers keep their speeds.
+
+    The nodes' own speeds need this correction: they report only notable changes, and measure in a
+    loop with the weights in the cache. A variant with few requests gets the correction of all
+    requests of its tier. A profile that names no speeds stays as it is.
     """
     if profile.speeds is None:
         return profile
-    comparer = RequestComparer(build_cost_model(profile, scenario, list_valid_decisions(profile, scenario.techniques)))
+    comparer = RequestComparer(
+        build_cost_model(profile, scenario, list_valid_decisions(profile, scenario.techniques))
+    )
     ratios = defaultdict(list)
     for observation, ended in requests:
         if ended.status == "ok" and ended.decision is not None:
             for part, times in comparer.compare_times(observation, ended).items():
-                for variant in ("", ended.decision.variant):  # "" collects the requests of all variants
+                # "" collects the requests of all variants.
+                for variant in ("", ended.decision.variant):
                     ratios[part, variant].append(times.measured_s / times.expected_s)
+
     speeds = {}
     for tier, speed in zip(TIERS, profile.speeds, strict=True):
         machine = profile.machines[tier]
         if machine.emulated:
             continue
+
         usual = _average_ratios(ratios[tier, ""], 1.0)
         # The full variant comes first, so that it is kept if there are too many.
         slowdowns = {
             name: speed.get_slowdown(name) * _average_ratios(ratios[tier, name], usual)
             for name in (profile.full_variant, *profile.variants)
         }
-        limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[:MAX_MEASURED_VARIANTS]
-        corrected = replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
+        limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[
+            :MAX_MEASURED_VARIANTS
+        ]
+        corrected = replace(
+            speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual)
+        )
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
-    return _fit_links(fit_profile_to_speeds(profile, speeds), [observation for observation, _ in requests])
+
+    return _fit_links(
+        fit_profile_to_speeds(profile, speeds), [observation for observation, _ in requests]
+    )
 
 
 def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile:
     links = {}
     for index, name in enumerate(("uplink", "wan")):
         if views := [seen.links[index] for seen in observations if seen.nodes[index + 1].reachable]:
-            rate = max(statistics.median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S)
-            links[name] = LinkProfile(rate_bytes_per_s=rate, delay_s=statistics.median(view.delay_s for view in views))
+            rate = max(
+                statistics.median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S
+            )
+            links[name] = LinkProfile(
+                rate_bytes_per_s=rate, delay_s=statistics.median(view.delay_s for view in views)
+            )
     return replace(profile, **links)
 
 
 def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
-    """The mean without the lowest and the highest sixth.  Unlike the median, it counts pauses that hit every third request."""
+    """The mean without the lowest and the highest sixth.
+
+    Unlike the median, it counts pauses that hit every third request.
+    """
     if len(ratios) < FEWEST_SAMPLES:
         return otherwise
     left_out = len(ratios) // 6
@@ -211,19 +284,27 @@ def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
 
 
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
-    """Overheads, each at least 0, from the medians of live minus simulated latency for requests that cross 0, 1 and 2 links."""
+    """Overheads, each at least 0, from the medians of live minus simulated latency for requests
+    that cross 0, 1 and 2 links.
+    """
     gaps: dict[int, list[float]] = {0: [], 1: [], 2: []}
     for real, modelled in _pair_answered(live, simulated):
         gaps[_count_hops(real)].append(real.latency_s - modelled.latency_s)
-    base_s, edge_s, cloud_s = (statistics.median(gaps[hops]) if gaps[hops] else 0.0 for hops in (0, 1, 2))
+    base_s, edge_s, cloud_s = (
+        statistics.median(gaps[hops]) if gaps[hops] else 0.0 for hops in (0, 1, 2)
+    )
     uplink_s = max(0.0, edge_s - base_s) if gaps[1] else 0.0
     wan_s = max(0.0, cloud_s - max(edge_s, base_s)) if gaps[2] else 0.0
     return Overheads(base_s=max(0.0, base_s), uplink_s=uplink_s, wan_s=wan_s)
 
 
 def compute_residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residuals:
-    """Medians of the differences in latency over requests that were answered both live and in simulation."""
-    pairs = [(real.latency_s, modelled.latency_s) for real, modelled in _pair_answered(live, simulated)]
+    """Medians of the differences in latency over requests that were answered both live and in
+    simulation.
+    """
+    pairs = [
+        (real.latency_s, modelled.latency_s) for real, modelled in _pair_answered(live, simulated)
+    ]
     gaps_s = [abs(real - modelled) for real, modelled in pairs]
     fractions = [abs(real - modelled) / real for real, modelled in pairs]
     return Residuals(
@@ -240,7 +321,9 @@ def _count_hops(outcome: Outcome) -> int:
     return sum(sent > 0 for sent in outcome.link_bytes)
 
 
-def _measure(live: System, decisions: tuple[Decision, ...]) -> tuple[dict[int, Outcome], list[Observation]]:
+def _measure(
+    live: System, decisions: tuple[Decision, ...]
+) -> tuple[dict[int, Outcome], list[Observation]]:
     step = live.reset(CALIBRATION_SEED)
     outcomes = list(step.outcomes)
     turns = itertools.cycle(decisions)
@@ -252,7 +335,13 @@ def _measure(live: System, decisions: tuple[Decision, ...]) -> tuple[dict[int, O
     return {outcome.request_id: outcome for outcome in outcomes}, observations
 
 
-def _simulate(profile: Profile, light_load: Scenario, measured: dict[int, Outcome]) -> dict[int, Outcome]:
+def _simulate(
+    profile: Profile, light_load: Scenario, measured: dict[int, Outcome]
+) -> dict[int, Outcome]:
     system = EventSystem(light_load, profile, split="test")
-    decisions = {request_id: outcome.decision for request_id, outcome in measured.items() if outcome.decision is not None}
+    decisions = {
+        request_id: outcome.decision
+        for request_id, outcome in measured.items()
+        if outcome.decision is not None
+    }
     return {outcome.request_id: outcome for outcome in system.replay(CALIBRATION_SEED, decisions)}

@@ -1,13 +1,14 @@
 """The rounds of a simulated training job: tau, compute time and loss.
 
-In each round of federated learning, a client takes tau gradient steps (local steps), and the server then aggregates the updates.
-Tau is fixed, set by a policy's decisions, or set by the adaptive rule, which also ends the job when its time budget is spent.
-No network is trained here: a convergence model, `job.convergence`, gives the loss after each round.
+In each round of federated learning, a client takes tau gradient steps (local steps), and the server
+then aggregates the updates. Tau is fixed, set by a policy's decisions, or set by the adaptive rule,
+which also ends the job when its time budget is spent. No network is trained here: a convergence
+model, `job.convergence`, gives the loss after each round.
 
 The times of the rounds are in `compiled/local_steps.py` and `event_driven/job.py`.
 
-As in live jobs, adaptive tau has a cost: clients compute one more gradient per round, and send the gradient of their first step with the
-update.  Its estimates come from the convergence model.
+As in live jobs, adaptive tau has a cost: clients compute one more gradient per round, and send the
+gradient of their first step with the update. Its estimates come from the convergence model.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ OVER = 0
 
 
 class JobRounds:
-    """One training job in each of N environments.  Arrays are [N] unless stated otherwise."""
+    """One training job in each of N environments. Arrays are [N] unless stated otherwise."""
 
     def __init__(self, job: TrainingJob, num_envs: int, tau: TauSpec | None = None) -> None:
         self.job = job
@@ -33,7 +34,10 @@ class JobRounds:
         self.restart(tau)
 
     def restart(self, tau: TauSpec | None) -> None:
-        """Start the job anew in all environments.  `tau`: the rule that sets tau; None: decisions set it."""
+        """Start the job anew in all environments.
+
+        `tau`: the rule that sets tau; None: decisions set it.
+        """
         job = self.job
         num_envs = self.num_envs
         self._may_decide = tau is None or tau.rule == "decided"
@@ -44,11 +48,17 @@ class JobRounds:
         self.up_bytes = job.up_bytes
         """Size of an update."""
         if tau is not None and tau.rule == "adaptive":
-            self._adaptive = AdaptiveTau(learning_rate=job.learning_rate, budget=tau.budget_s, phi=tau.phi, max_tau=tau.max_tau)
+            self._adaptive = AdaptiveTau(
+                learning_rate=job.learning_rate,
+                budget=tau.budget_s,
+                phi=tau.phi,
+                max_tau=tau.max_tau,
+            )
             self._states = [self._adaptive.start()] * num_envs
             self._tau[:] = self._states[0].tau
             self._more_steps = MORE_GRADIENTS
             self.up_bytes += MORE_BYTES
+
         self.tau_now = self._tau.copy()
         """Local steps of the present round."""
         self.num_rounds, self.num_steps = np.zeros((2, num_envs), dtype=np.int64)
@@ -57,12 +67,15 @@ class JobRounds:
         """Start of the present round: the last aggregation."""
         self._runs = job.convergence.start(num_envs)
         self.loss = self._runs.loss
-        """Loss of the global weights.  `_runs.advance` changes this array in place."""
+        """Loss of the global weights. `_runs.advance` changes this array in place."""
         self.initial_loss = self.loss.copy()
         self._reported_loss = self.loss.copy()
 
     def set_tau(self, taus: np.ndarray, which: np.ndarray) -> None:
-        """Use `taus` from the next round on in the environments `which`.  This has no effect if another rule sets tau."""
+        """Use `taus` from the next round on in the environments `which`.
+
+        This has no effect if another rule sets tau.
+        """
         if self._may_decide:
             np.copyto(self._tau, taus, where=which)
 
@@ -72,8 +85,13 @@ class JobRounds:
         return np.where(self._tau[envs] == OVER, 0.0, steps * self.job.step_s)
 
     def aggregate(self, envs: np.ndarray, at_s: np.ndarray) -> np.ndarray:
-        """End the rounds of these environments at `at_s` [n], and begin the next ones.  Returns the client drift [n], 0..1."""
-        drift, surfaces = self._runs.advance(envs, self.tau_now[envs], compare=self._adaptive is not None)
+        """End the rounds of these environments at `at_s` [n], and begin the next ones.
+
+        Returns the client drift [n], 0..1.
+        """
+        drift, surfaces = self._runs.advance(
+            envs, self.tau_now[envs], compare=self._adaptive is not None
+        )
         self.num_rounds[envs] += 1
         self.num_steps[envs] += self.tau_now[envs]
         if self._adaptive is not None:
@@ -82,14 +100,25 @@ class JobRounds:
         self.began_s[envs] = at_s
         return drift
 
-    def _adapt(self, rule: AdaptiveTau, envs: np.ndarray, surfaces: list[LossSurface | None], lasted_s: np.ndarray) -> None:
+    def _adapt(
+        self,
+        rule: AdaptiveTau,
+        envs: np.ndarray,
+        surfaces: list[LossSurface | None],
+        lasted_s: np.ndarray,
+    ) -> None:
         """Set the next taus from the rounds that gave these estimates and took `lasted_s`."""
         job = self.job
         for column, env in enumerate(envs.tolist()):
             tau = int(self.tau_now[env])
             spent_s = float(lasted_s[column])
             aggregation_s = max(spent_s - tau * job.step_s, 1e-3)
-            report = RoundReport(step_cost=job.step_s, aggregation_cost=aggregation_s, spent=spent_s, surface=surfaces[column])
+            report = RoundReport(
+                step_cost=job.step_s,
+                aggregation_cost=aggregation_s,
+                spent=spent_s,
+                surface=surfaces[column],
+            )
             state = self._states[env] = rule.next(self._states[env], report)
             self._tau[env] = OVER if state.finished else state.tau
 

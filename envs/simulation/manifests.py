@@ -1,9 +1,10 @@
 """Manifests for simulated nodes, made from a profile without the model's files.
 
-Every tier has its own manifest with the times that were profiled on it.  So simulated nodes need no slowdown.
+Every tier has its own manifest with the times that were profiled on it. So simulated nodes need no
+slowdown.
 
-A profile may come from a table of published measurements.  A table may give a tier only "runs": times of several stages together.
-Such a tier can compute only those ranges of stages.
+A profile may come from a table of published measurements. A table may give a tier only "runs":
+times of several stages together. Such a tier can compute only those ranges of stages.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
     """Variant -> its measurements, for tiers that have only runs."""
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
-        """Expected compute seconds on `tier`, from that tier's manifest.  A run counts in full, without early exits.
+        """Expected compute seconds on `tier`, from that tier's manifest.
+
+        A run counts in full, without early exits.
 
         It is infinite if a table has no such measurement.
         """
@@ -44,20 +47,33 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
         return True
 
 
-def build_tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None = None) -> dict[Tier, TierManifest]:
-    """The manifest of each tier.  `input_spec`: shape and dtype of the images, if the simulation has them."""
+def build_tier_manifests(
+    profile: Profile, split: str, input_spec: TensorSpec | None = None
+) -> dict[Tier, TierManifest]:
+    """The manifest of each tier.
+
+    `input_spec`: shape and dtype of the images, if the simulation has them.
+    """
     plain = {tier: _build_manifest(profile, split, tier, input_spec) for tier in TIERS}
-    return {tier: TierManifest(**asdict(manifest), of_tier=plain, profiled=profile.variants) for tier, manifest in plain.items()}
+    return {
+        tier: TierManifest(**asdict(manifest), of_tier=plain, profiled=profile.variants)
+        for tier, manifest in plain.items()
+    }
 
 
-def _build_manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:
+def _build_manifest(
+    profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None
+) -> Manifest:
     return Manifest(
         model=profile.model,
         evidence=profile.evidence,
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
-        variants={name: _build_variant(profile, info, split, tier, input_spec) for name, info in profile.variants.items()},
+        variants={
+            name: _build_variant(profile, info, split, tier, input_spec)
+            for name, info in profile.variants.items()
+        },
         images=_build_image_input(profile, tier),
         dataset="",
         built_on=profile.measured_on,
@@ -71,18 +87,26 @@ def _build_image_input(profile: Profile, tier: Tier) -> ImageInput | None:
     return ImageInput(decode_s=fixed_s, decode_s_per_byte=per_byte_s)
 
 
-def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
+def _build_variant(
+    profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None
+) -> VariantInfo:
     num_exits = len(profile.exit_ends)
-    taken = info.exit_taken.get(split, "")  # one digit for each example: the exit at which it leaves
+    # One digit for each example: the exit at which it leaves.
+    taken = info.exit_taken.get(split, "")
     exit_shares: tuple[float, ...] = ()
     if taken:
         counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
         exit_shares = tuple((counts / len(taken)).tolist())
+
     inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
     return VariantInfo(
-        cuts=tuple((inputs if cut == 0 else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
+        cuts=tuple(
+            (inputs if cut == 0 else _make_bytes_spec(size),)
+            for cut, size in enumerate(info.cut_bytes)
+        ),
         segments={},
-        outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),) * num_exits,
+        outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),)
+        * num_exits,
         stage_reference_s=info.stage_s.get(tier) or (0.0,) * profile.num_stages,
         head_reference_s=info.head_s[tier],
         accuracy=info.accuracy,

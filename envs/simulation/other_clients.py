@@ -1,4 +1,7 @@
-"""The clients of a training job other than the device with the requests.  A round waits for the last of their updates."""
+"""The clients of a training job other than the device with the requests.
+
+A round waits for the last of their updates.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +13,32 @@ from drlctl.runtime.transport.tcp_model import compute_sent_at_s
 
 
 class OtherClients:
-    """The other clients of one episode's job.  They have no requests, and each has an uplink with its own rates, as on live nodes."""
+    """The other clients of one episode's job.
+
+    They have no requests, and each has an uplink with its own rates, as on live nodes.
+    """
 
     def __init__(self, topology: Topology, num_clients: int, seed: int, zero_s: float) -> None:
         """`num_clients` includes the device with the requests."""
-        links = (topology.get_uplink(make_node_name("device", index), "edge") for index in range(1, num_clients))
+        links = (
+            topology.get_uplink(make_node_name("device", index), "edge")
+            for index in range(1, num_clients)
+        )
         drawn = (draw_rates(link.config.rate, seed, link.name, "up", zero_s) for link in links)
         self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
         self._delay_s = topology.uplink.delay_s
 
     def compute_last_arrival_s(self, num_bytes: float, at_s: float) -> float:
-        """When the edge has all their updates, if they send them at `at_s`; -inf without other clients."""
-        return max((compute_sent_at_s(trace, rates, num_bytes, at_s) for trace, rates in self._uplinks), default=-math.inf) + self._delay_s
+        """When the edge has all their updates, if they send them at `at_s`; -inf without other
+        clients.
+        """
+        return (
+            max(
+                (
+                    compute_sent_at_s(trace, rates, num_bytes, at_s)
+                    for trace, rates in self._uplinks
+                ),
+                default=-math.inf,
+            )
+            + self._delay_s
+        )

@@ -1,4 +1,6 @@
-"""The time before a simulated episode: nodes start early enough to know their links, as live nodes do."""
+"""The time before a simulated episode: nodes start early enough to know their links, as live nodes
+do.
+"""
 
 from __future__ import annotations
 
@@ -11,20 +13,25 @@ from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.messages import TIERS
 
 BOOT_S = 1.0
-"""When the first node starts.  It is not 0, because state machines use that time for "never"."""
+"""When the first node starts. It is not 0, because state machines use that time for "never"."""
 _PHASE_SALT, _SPEED_SALT = 13, 17
 
 
 def compute_time_zero_s(topology: Topology) -> float:
-    """The simulated time at which an episode starts.  It leaves the nodes time for several pings."""
+    """The simulated time at which an episode starts. It leaves the nodes time for several pings."""
     period_s = topology.telemetry_period_s
-    delays_s = sum(max(link.delay_s for key, link in topology.links.items() if key.endswith(kind)) for kind in ("uplink", "wan"))
+    delays_s = sum(
+        max(link.delay_s for key, link in topology.links.items() if key.endswith(kind))
+        for kind in ("uplink", "wan")
+    )
     return BOOT_S + (math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3) * period_s
 
 
 def draw_first_pings_s(topology: Topology, seed: int) -> list[float]:
     """When the first device, the edges and each further device send their first ping."""
-    phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(1 + topology.num_devices)
+    phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(
+        1 + topology.num_devices
+    )
     return [BOOT_S + phase * topology.telemetry_period_s for phase in phases.tolist()]
 
 

@@ -1,9 +1,12 @@
-"""Lists the features of a scenario that only the event-driven simulator models, and those that neither simulator models.
+"""Lists the features of a scenario that only the event-driven simulator models, and those that
+neither simulator models.
 
-    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, the radio and a job
+    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits,
+                   the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
-Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
+Commands print the features that are not modelled. The error between simulator and live system in a
+run's report shows their effect.
 """
 
 from __future__ import annotations
@@ -22,7 +25,10 @@ from drlctl.runtime.transport.codecs import is_lossless
 
 
 def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
-    """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
+    """The scenario's features that only the event-driven simulator models.
+
+    If there are any, agents train in that one.
+    """
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
     if scenario.lossy.under_pressure and scenario.lossy.max_share < 1:
         features.append("lossy.max_share (the count of degraded responses)")
@@ -42,7 +48,9 @@ def has_numba() -> bool:
 
 
 def choose_training_steps(scenario: Scenario) -> int:
-    """Number of decisions to train on: the scenario's `training.timesteps`, or else enough to converge in the built-in scenarios."""
+    """Number of decisions to train on: the scenario's `training.timesteps`, or else enough to
+    converge in the built-in scenarios.
+    """
     is_long = scenario.job is not None and not list_event_driven_features(scenario)
     return scenario.training.timesteps or (1_000_000 if is_long else 200_000)
 
@@ -54,18 +62,27 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
         features.append("lossy.under_pressure (the load of a site's audits)")
     if scenario.lossy.agreement:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
+
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on predictions)")
     if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
-        features.append("codecs (the combined error of a lossy codec on two links, and its effect on early exits)")
+        features.append(
+            "codecs (the combined error of a lossy codec on two links, and its effect on early"
+            " exits)"
+        )
     return tuple(features)
 
 
 def describe_training_gaps(scenario: Scenario) -> list[str]:
-    """Lines to print before training: reasons for the slower simulator, and features that it does not model."""
+    """Lines to print before training: reasons for the slower simulator, and features that it does
+    not model.
+    """
     return [
-        *(f"training uses the slower event-driven simulator because of {text}" for text in list_event_driven_features(scenario)),
+        *(
+            f"training uses the slower event-driven simulator because of {text}"
+            for text in list_event_driven_features(scenario)
+        ),
         *describe_unmodelled(list_unmodelled(scenario)),
     ]
 
@@ -91,7 +108,11 @@ def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
 
 def _differs_from_edf(tenancy: TenancyConfig) -> bool:
     """Whether requests may be served in another order than that of their deadlines, or refused."""
-    return len(tenancy.tenants) > 1 or not tenancy.admission or _strip_weight(tenancy.tenants[0]) != TenantConfig(name="any")
+    return (
+        len(tenancy.tenants) > 1
+        or not tenancy.admission
+        or _strip_weight(tenancy.tenants[0]) != TenantConfig(name="any")
+    )
 
 
 def _strip_weight(tenant: TenantConfig) -> TenantConfig:
@@ -100,9 +121,14 @@ def _strip_weight(tenant: TenantConfig) -> TenantConfig:
 
 
 def _count_most_waiting(scenario: Scenario, tier: Tier) -> int:
-    """Largest number of requests that can wait at a tier.  Background load is unlimited, so then it is the default limit."""
+    """Largest number of requests that can wait at a tier.
+
+    Background load is unlimited, so then it is the default limit.
+    """
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
-    in_flight = scenario.topology.max_in_flight * (1 if tier == "device" else scenario.topology.num_devices)
+    in_flight = scenario.topology.max_in_flight * (
+        1 if tier == "device" else scenario.topology.num_devices
+    )
     if tier == "edge" and has_background:
         return TierConfig().max_waiting
     return min(in_flight, TierConfig().max_waiting)

@@ -1,7 +1,9 @@
-"""Variations of a scenario, so that one policy learns the links and loads that it will meet, and not only the measured ones.
+"""Variations of a scenario, so that one policy learns the links and loads that it will meet, and
+not only the measured ones.
 
-    uplink, wan    rates from RATE_FACTOR times less to as many times more, often with fades and outages
-                   delays from DELAY_FACTOR times less, up to a round trip as long as the deadline; jitter and loss
+    uplink, wan    rates from RATE_FACTOR times less to as many times more, often with fades and
+                   outages delays from DELAY_FACTOR times less, up to a round trip as long as the
+                   deadline; jitter and loss
     requests       from LIGHTER times fewer to HEAVIER times more
     background     from an idle edge to one with more work than it can do
 
@@ -22,7 +24,14 @@ from drlctl.envs.workload import BackgroundConfig, compute_mean_rate_per_s, make
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
-from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate, draw_trace
+from drlctl.runtime.transport.link_rates import (
+    FLOOR_BYTES_PER_S,
+    CellularRate,
+    ConstantRate,
+    RateConfig,
+    TraceRate,
+    draw_trace,
+)
 
 CHANGED = 0.6
 LIGHTER = 8.0
@@ -30,12 +39,17 @@ MOST_LOSS = 0.03
 MOST_EDGE_LOAD = 1.1
 """Work of other users, as a share of the edge's capacity."""
 MOST_BACKGROUND = 200
-"""Largest number of background requests for each of the device's.  Simulators keep all of them in memory."""
+"""Largest number of background requests for each of the device's.
+
+Simulators keep all of them in memory.
+"""
 _SALT = 15
 
 
 def emulate_link(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
-    """The configuration of an emulated link as it is; for a real link, an emulated one with the measured rate and delay."""
+    """The configuration of an emulated link as it is; for a real link, an emulated one with the
+    measured rate and delay.
+    """
     if config.emulated:
         return config
     rate = ConstantRate(bytes_per_s=max(measured.rate_bytes_per_s, FLOOR_BYTES_PER_S))
@@ -43,45 +57,85 @@ def emulate_link(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
 
 
 def compute_background_job_s(scenario: Scenario, profile: Profile) -> float:
-    """Seconds that a background job occupies the edge.  Raises InvalidProfile if its variant was not profiled."""
+    """Seconds that a background job occupies the edge.
+
+    Raises InvalidProfile if its variant was not profiled.
+    """
     job = make_background_decision(scenario.background, profile.model, profile.exit_ends)
     info = profile.variants.get(job.variant)
     if info is None:
-        raise InvalidProfile(f"background.variant {job.variant!r} was not profiled; use one of {sorted(profile.variants)}")
+        raise InvalidProfile(
+            f"background.variant {job.variant!r} was not profiled; use one of"
+            f" {sorted(profile.variants)}"
+        )
     if not info.can_run(job.cuts, profile.end(job)):
         return 0.0  # there are no background requests (envs/pairing.py)
     return info.compute_s("edge", 0, profile.end(job)) + info.head_s["edge"][job.exit]
 
 
 def scale_background(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
-    """Background requests with the scenario's bursts that take this share of the edge's time; unchanged if the edge cannot run them."""
+    """Background requests with the scenario's bursts that take this share of the edge's time;
+    unchanged if the edge cannot run them.
+    """
     before = scenario.background
-    job_s = compute_background_job_s(scenario, profile) * profile.find_cores(scenario.topology, "edge").load_factor
+    job_s = (
+        compute_background_job_s(scenario, profile)
+        * profile.find_cores(scenario.topology, "edge").load_factor
+    )
     if not job_s:
         return before
     if compute_mean_rate_per_s(before) > 0:
         shape = before
     else:
         shape = replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
-    factor = min(load / job_s, MOST_BACKGROUND * compute_mean_rate_per_s(scenario.workload)) / compute_mean_rate_per_s(shape)
-    return replace(shape, rate_per_s=factor * shape.rate_per_s, burst_rate_per_s=factor * shape.burst_rate_per_s)
+
+    factor = min(
+        load / job_s, MOST_BACKGROUND * compute_mean_rate_per_s(scenario.workload)
+    ) / compute_mean_rate_per_s(shape)
+    return replace(
+        shape,
+        rate_per_s=factor * shape.rate_per_s,
+        burst_rate_per_s=factor * shape.burst_rate_per_s,
+    )
 
 
-def draw_episode_scenario(scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0) -> Scenario:
-    """The scenario of a seed's episode, with all links emulated.  For the share `varied_share` of all seeds it is a variation."""
+def draw_episode_scenario(
+    scenario: Scenario, profile: Profile, seed: int, varied_share: float = 0.0
+) -> Scenario:
+    """The scenario of a seed's episode, with all links emulated.
+
+    For the share `varied_share` of all seeds it is a variation.
+    """
     measured = {"uplink": profile.uplink, "wan": profile.wan}
     topology = scenario.topology.map_links(lambda kind, link: emulate_link(link, measured[kind]))
-    if varied_share and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share:
+    if (
+        varied_share
+        and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share
+    ):
         load = scenario.workload
-        topology = topology.map_links(lambda _, link: _vary_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link)
+        topology = topology.map_links(
+            lambda _, link: (
+                _vary_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link
+            )
+        )
         if rng.random() < CHANGED:
             factor = _draw_log_uniform(1 / LIGHTER, HEAVIER, rng)
             scenario = replace(
-                scenario, workload=replace(load, rate_per_s=factor * load.rate_per_s, burst_rate_per_s=factor * load.burst_rate_per_s)
+                scenario,
+                workload=replace(
+                    load,
+                    rate_per_s=factor * load.rate_per_s,
+                    burst_rate_per_s=factor * load.burst_rate_per_s,
+                ),
             )
         if rng.random() < CHANGED:
             # Draws below 0 give an idle edge.
-            scenario = replace(scenario, background=scale_background(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
+            scenario = replace(
+                scenario,
+                background=scale_background(
+                    scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))
+                ),
+            )
     return replace(scenario, topology=topology)
 
 
@@ -97,7 +151,10 @@ def _vary_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) ->
 
 
 def _vary_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
-    """Scale a rate by a random factor.  In two cases of three, replace it by a random cellular rate with the scaled median."""
+    """Scale a rate by a random factor.
+
+    In two cases of three, replace it by a random cellular rate with the scaled median.
+    """
     factor = _draw_log_uniform(1 / RATE_FACTOR, RATE_FACTOR, rng)
     scaled: RateConfig
     if isinstance(rate, TraceRate):
@@ -111,6 +168,7 @@ def _vary_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) ->
         scaled = replace(rate, median_bytes_per_s=median)
     if rng.random() < 1 / 3:
         return scaled
+
     return CellularRate(
         median_bytes_per_s=median,
         sigma=rng.uniform(0, 1.6),

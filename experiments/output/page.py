@@ -1,4 +1,6 @@
-"""A report as one HTML page without scripts or external files, for wide and narrow screens, dark mode and print."""
+"""A report as one HTML page without scripts or external files, for wide and narrow screens, dark
+mode and print.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.output.report import (
+    Block,
+    Cell,
+    Facts,
+    Grid,
+    Plot,
+    Report,
+    Section,
+    Sheet,
+    Text,
+)
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import write_atomically
 
@@ -63,7 +75,10 @@ _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
 def write_page(report: Report, path: Path, plots: Path) -> None:
-    """Write the page, and its figures into the folder `plots`.  Raises OSError, and MissingExtra without matplotlib."""
+    """Write the page, and its figures into the folder `plots`.
+
+    Raises OSError, and MissingExtra without matplotlib.
+    """
     from drlctl.experiments.output.style import write_figure
 
     figures = [block for block in report.blocks if isinstance(block, Plot)]
@@ -72,7 +87,10 @@ def write_page(report: Report, path: Path, plots: Path) -> None:
 
 
 def as_html(report: Report, images: Mapping[str, bytes]) -> str:
-    """The whole document.  `images` has the PNG of each plot by name; a plot without one is left out."""
+    """The whole document.
+
+    `images` has the PNG of each plot by name; a plot without one is left out.
+    """
     sections = [_render_section(section, images) for section in report.select_sections("page")]
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
@@ -104,7 +122,13 @@ def _render_block(block: Block, images: Mapping[str, bytes]) -> str:
         case Text():
             return _render_text(block) if block.lines else ""
         case Facts(pairs=pairs):
-            return "<dl>" + "".join(_render_tag("dt", name) + _render_tag("dd", value) for name, value in pairs) + "</dl>"
+            return (
+                "<dl>"
+                + "".join(
+                    _render_tag("dt", name) + _render_tag("dd", value) for name, value in pairs
+                )
+                + "</dl>"
+            )
         case Grid():
             return _render_table(block)
         case Plot(name=name):
@@ -133,25 +157,43 @@ def _render_figure(plot: Plot, png: bytes) -> str:
 
 
 def _render_table(grid: Grid) -> str:
-    """A table that scrolls sideways on narrow screens.  One with too many columns is halved, and both halves have its first column."""
+    """A table that scrolls sideways on narrow screens.
+
+    One with too many columns is halved, and both halves have its first column.
+    """
     if len(grid.header) > MAX_COLUMNS:
         middle = len(grid.header) // 2 + 1
         return "".join(
-            _render_table(replace(grid, header=(grid.header[0], *grid.header[half]), rows=tuple((row[0], *row[half]) for row in grid.rows)))
+            _render_table(
+                replace(
+                    grid,
+                    header=(grid.header[0], *grid.header[half]),
+                    rows=tuple((row[0], *row[half]) for row in grid.rows),
+                )
+            )
             for half in (slice(1, middle), slice(middle, None))
         )
+
     kinds = [
         "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
         for index, title in enumerate(grid.header)
     ]
     head = "".join(
-        f'<th scope="col"{_format_class(kind)}>{_escape_text(title)}</th>' for title, kind in zip(grid.header, kinds, strict=True)
+        f'<th scope="col"{_format_class(kind)}>{_escape_text(title)}</th>'
+        for title, kind in zip(grid.header, kinds, strict=True)
     )
     body = ""
     for index, row in enumerate(grid.rows):
-        cells = "".join(_render_cell(Cell(cell) if isinstance(cell, str) else cell, kind) for cell, kind in zip(row, kinds, strict=True))
+        cells = "".join(
+            _render_cell(Cell(cell) if isinstance(cell, str) else cell, kind)
+            for cell, kind in zip(row, kinds, strict=True)
+        )
         body += f"<tr{_format_class('learned' if index == grid.emphasised else '')}>{cells}</tr>\n"
-    return f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n</table></div>'
+
+    return (
+        f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n'
+        "</table></div>"
+    )
 
 
 def _render_cell(cell: Cell, kind: str) -> str:

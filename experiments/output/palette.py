@@ -1,7 +1,9 @@
-"""The colours of all figures.  Each belongs to one policy or place, and two of these never share one.
+"""The colours of all figures.
 
-Policies have different hues, and lines have different dashes.  Places are a ramp from dark to light, so
-that neighbouring parts of a bar differ in grey as well.
+Each belongs to one policy or place, and two of these never share one.
+
+Policies have different hues, and lines have different dashes. Places are a ramp from dark to light,
+so that neighbouring parts of a bar differ in grey as well.
 """
 
 from __future__ import annotations
@@ -34,12 +36,21 @@ DASHES: dict[str, tuple[float, ...]] = {
     "random": (2, 3),
 }
 
-PLACES = {"device": "#0d4044", "uplink": "#2f7a7c", "edge": "#66aeac", "wan": "#a8d5d1", "cloud": "#dcefed"}
+PLACES = {
+    "device": "#0d4044",
+    "uplink": "#2f7a7c",
+    "edge": "#66aeac",
+    "wan": "#a8d5d1",
+    "cloud": "#dcefed",
+}
 """Tiers and links in the order of a request's path."""
 
 
 def choose_policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> str:
-    """The colour of a policy, which is the same in all figures of a run.  `policy` need not be one of the run's `policies`."""
+    """The colour of a policy, which is the same in all figures of a run.
+
+    `policy` need not be one of the run's `policies`.
+    """
     if policy == learned:
         return LEARNED
     others = sorted({*policies, policy} - {*POLICIES, learned})

@@ -12,8 +12,11 @@ from drlctl.experiments.output.style import COLUMN_INCHES, Figure, write_figure
 LABEL_INCHES = 0.75
 
 
-def write_reconstructions(stem: Path, originals: np.ndarray, rows: Sequence[tuple[str, np.ndarray]]) -> None:
-    """Write a figure of originals [N, C, H, W] and, below them, a labelled row of reconstructions for each cut; values in 0..1.
+def write_reconstructions(
+    stem: Path, originals: np.ndarray, rows: Sequence[tuple[str, np.ndarray]]
+) -> None:
+    """Write a figure of originals [N, C, H, W] and, below them, a labelled row of reconstructions
+    for each cut; values in 0..1.
 
     Files and errors as `write_figure`.
     """
@@ -26,7 +29,9 @@ def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
     grid = figure.subplots(len(rows), num, squeeze=False)
     for line, (label, images) in zip(grid, rows, strict=True):
         for axes, image in zip(line, images[:num], strict=True):
-            axes.imshow(_to_channels_last(image), cmap="gray_r" if len(image) == 1 else None, vmin=0, vmax=1)
+            axes.imshow(
+                _to_channels_last(image), cmap="gray_r" if len(image) == 1 else None, vmin=0, vmax=1
+            )
             axes.set(xticks=[], yticks=[])
             axes.grid(visible=False)
             axes.spines[:].set_visible(False)
@@ -35,5 +40,7 @@ def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
 
 
 def _to_channels_last(image: np.ndarray) -> np.ndarray:
-    """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first channel, [H, W]."""
+    """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first
+    channel, [H, W].
+    """
     return np.asarray(image.transpose(1, 2, 0) if len(image) == 3 else image[0])

@@ -1,7 +1,7 @@
 """A report as a value: sections of text, tables and figures.
 
-terminal.py prints it, page.py writes it as HTML, and tables.py as CSV and LaTeX.  All text in it is plain, and may come from a peer: each
-of these writers escapes it.
+terminal.py prints it, page.py writes it as HTML, and tables.py as CSV and LaTeX. All text in it is
+plain, and may come from a peer: each of these writers escapes it.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
 
 class Text(msgspec.Struct, frozen=True):
-    """Lines of text.  Without lines, nothing is shown."""
+    """Lines of text. Without lines, nothing is shown."""
 
     lines: Sequence[str]
     style: Literal["plain", "soft", "headline", "list", "code", "note"] = "plain"
-    """The look on the page.  `note` is a list in a box."""
+    """The look on the page. `note` is a list in a box."""
     title: str = ""
-    """The title of a box.  The terminal prints it too, and indents the lines."""
+    """The title of a box. The terminal prints it too, and indents the lines."""
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -47,7 +47,7 @@ class Cell(msgspec.Struct, frozen=True):
 
 
 class Grid(msgspec.Struct, frozen=True, kw_only=True):
-    """A table of text, the most important columns first.  Numbers are aligned right, text left."""
+    """A table of text, the most important columns first. Numbers are aligned right, text left."""
 
     header: tuple[str, ...]
     rows: tuple[tuple[str | Cell, ...], ...]
@@ -63,7 +63,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True):
         return [str(row[index]) for row in self.rows]
 
     def is_numeric(self, index: int) -> bool:
-        """Whether all cells of a column are numbers or empty.  The first column has names."""
+        """Whether all cells of a column are numbers or empty. The first column has names."""
         return index > 0 and all(text[:1] in ">+-.0123456789" for text in self.get_column(index))
 
 
@@ -82,7 +82,7 @@ class Plot(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     caption: str
     draw: Callable[[], Figure | None]
-    """Returns None if there is nothing to show.  Only this call may need matplotlib."""
+    """Returns None if there is nothing to show. Only this call may need matplotlib."""
     is_wide: bool = False
     """Whether it takes the whole width of the page."""
 
@@ -92,7 +92,7 @@ Medium = Literal["terminal", "page"]
 
 
 class Section(msgspec.Struct, frozen=True):
-    """Blocks that belong together.  The page leaves out a section that shows nothing."""
+    """Blocks that belong together. The page leaves out a section that shows nothing."""
 
     title: str
     """A heading on the page; may be empty."""

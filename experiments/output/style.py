@@ -22,14 +22,27 @@ try:
 except ImportError as exc:
     raise make_extra_error("a plot", "report") from exc
 
-__all__ = ["COLUMN_INCHES", "PAGE_INCHES", "Axes", "Figure", "Patch", "add_legend_below", "label_log_axis", "write_figure"]
+__all__ = [
+    "COLUMN_INCHES",
+    "PAGE_INCHES",
+    "Axes",
+    "Figure",
+    "Patch",
+    "add_legend_below",
+    "label_log_axis",
+    "write_figure",
+]
 
 COLUMN_INCHES = 3.5
 """One column of a two-column paper (IEEE)."""
 PAGE_INCHES = 7.16
 """Both columns."""
 PNG_DOTS_PER_INCH = 300
-_METADATA: dict[str, dict[str, None]] = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
+_METADATA: dict[str, dict[str, None]] = {
+    "png": {"Software": None},
+    "pdf": {"CreationDate": None},
+    "svg": {"Date": None},
+}
 """Without dates, so that the same data gives the same bytes."""
 _SETTINGS: dict[Any, Any] = {
     "figure.facecolor": PAPER,
@@ -70,9 +83,11 @@ _SETTINGS: dict[Any, Any] = {
 
 
 def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
-    """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.  Returns the PNG.
+    """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.
 
-    Returns empty bytes and writes no file if `draw` returns None.  Raises OSError.
+    Returns the PNG.
+
+    Returns empty bytes and writes no file if `draw` returns None. Raises OSError.
     """
     with rc_context(_SETTINGS):
         figure = draw()
@@ -82,9 +97,11 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
         if engine is not None:  # lay out once, not for every file again
             engine.execute(figure)
             figure.set_layout_engine("none")
-            for axes in figure.axes:  # the solver's last digits vary, and the ids in an SVG depend on them
+            # The solver's last digits vary, and the ids in an SVG depend on them.
+            for axes in figure.axes:
                 axes.set_position(Bbox(axes.get_position(original=True).get_points().round(6)))
         files = {kind: _encode(figure, kind) for kind in _METADATA}
+
     for kind, content in files.items():
         write_atomically(stem.with_name(f"{stem.name}.{kind}"), content)
     return files["png"]
@@ -97,10 +114,14 @@ def label_log_axis(axis: Axis) -> None:
     axis.set_minor_formatter(NullFormatter())
 
 
-def add_legend_below(figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any) -> None:
+def add_legend_below(
+    figure: Figure, handles: Sequence[Any], labels: Sequence[str], **options: Any
+) -> None:
     """A legend below all axes, with as many columns as the figure's width allows."""
     for num_columns in range(min(4, len(labels)), 0, -1):
-        legend = figure.legend(handles, labels, loc="outside lower center", ncols=num_columns, **options)
+        legend = figure.legend(
+            handles, labels, loc="outside lower center", ncols=num_columns, **options
+        )
         if num_columns == 1 or legend.get_window_extent().width <= figure.bbox.width:
             return
         legend.remove()

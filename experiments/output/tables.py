@@ -1,6 +1,8 @@
-"""The tables of a report as files: each `Sheet` as CSV that pandas reads, and each named `Grid` as LaTeX.
+"""The tables of a report as files: each `Sheet` as CSV that pandas reads, and each named `Grid` as
+LaTeX.
 
-Nested values become columns.  For example, `{"link_bytes": [7, 0]}` gives the columns `link_bytes.uplink` and `link_bytes.wan`.
+Nested values become columns. For example, `{"link_bytes": [7, 0]}` gives the columns
+`link_bytes.uplink` and `link_bytes.wan`.
 """
 
 from __future__ import annotations
@@ -34,17 +36,24 @@ _MINUS = re.compile(r"(?<![\w)])-(?=\d)")
 
 
 def write_tables(report: Report, folder: Path) -> None:
-    """Write each sheet as NAME.csv and each grid with a name as NAME.tex.  Raises OSError."""
+    """Write each sheet as NAME.csv and each grid with a name as NAME.tex. Raises OSError."""
     for block in report.blocks:
         if isinstance(block, Sheet):
-            write_atomically(folder / f"{block.name}.csv", as_csv(map(msgspec.to_builtins, block.rows)).encode())
+            write_atomically(
+                folder / f"{block.name}.csv", as_csv(map(msgspec.to_builtins, block.rows)).encode()
+            )
         elif isinstance(block, Grid) and block.name:
             write_atomically(folder / f"{block.name}.tex", as_latex(block).encode())
 
 
 def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
-    """Format nested data as CSV, one line per row.  A missing value is an empty cell.  A field that all rows lack has no column."""
-    flat = [{_escape_cell(name): _escape_cell(value) for name, value in _flatten(row)} for row in rows]
+    """Format nested data as CSV, one line per row.
+
+    A missing value is an empty cell. A field that all rows lack has no column.
+    """
+    flat = [
+        {_escape_cell(name): _escape_cell(value) for name, value in _flatten(row)} for row in rows
+    ]
     columns = dict.fromkeys(name for row in flat for name in row)
     text = io.StringIO()
     writer = csv.DictWriter(text, columns, lineterminator="\n")
@@ -55,13 +64,27 @@ def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
 
 def as_latex(grid: Grid) -> str:
     """A `tabular` that needs no package."""
-    lines = [" & ".join(_escape_latex(str(cell)) for cell in row) + r" \\" for row in (grid.header, *grid.rows)]
+    lines = [
+        " & ".join(_escape_latex(str(cell)) for cell in row) + r" \\"
+        for row in (grid.header, *grid.rows)
+    ]
     columns = "l" + "r" * (len(grid.header) - 1)
-    return "\n".join([rf"\begin{{tabular}}{{{columns}}}", r"\hline", lines[0], r"\hline", *lines[1:], r"\hline", r"\end{tabular}", ""])
+    return "\n".join(
+        [
+            rf"\begin{{tabular}}{{{columns}}}",
+            r"\hline",
+            lines[0],
+            r"\hline",
+            *lines[1:],
+            r"\hline",
+            r"\end{tabular}",
+            "",
+        ]
+    )
 
 
 def _flatten(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Nested data as (path, scalar).  Lists of any length, like the seeds, are left out."""
+    """Nested data as (path, scalar). Lists of any length, like the seeds, are left out."""
     if isinstance(value, Mapping):
         for name, each in value.items():
             yield from _flatten(each, f"{path}.{name}" if path else name)
@@ -74,7 +97,10 @@ def _flatten(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _escape_cell(value: Any) -> Any:
-    """A value of a CSV file.  Text that a spreadsheet would run as a formula gets an apostrophe in front."""
+    """A value of a CSV file.
+
+    Text that a spreadsheet would run as a formula gets an apostrophe in front.
+    """
     if not isinstance(value, str):
         return value
     text = make_printable(value)
@@ -85,4 +111,10 @@ def _escape_cell(value: Any) -> Any:
 
 def _escape_latex(text: str) -> str:
     text = make_printable(text)
-    return _MINUS.sub("$-$", _SPECIAL.sub(lambda found: f"\\{found[0]}", text.replace("\\", "/").replace("~", " ").replace("^", "")))
+    return _MINUS.sub(
+        "$-$",
+        _SPECIAL.sub(
+            lambda found: f"\\{found[0]}",
+            text.replace("\\", "/").replace("~", " ").replace("^", ""),
+        ),
+    )

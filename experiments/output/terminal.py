@@ -1,4 +1,7 @@
-"""Text and tables for the terminal, as wide as the terminal is.  Control characters in the text are shown as escapes."""
+"""Text and tables for the terminal, as wide as the terminal is.
+
+Control characters in the text are shown as escapes.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,19 @@ PROSE_CHARS = 24
 
 
 def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
-    """Print the text and the tables of a report, with an empty line in place of each heading; all columns if `wide`."""
+    """Print the text and the tables of a report, with an empty line in place of each heading; all
+    columns if `wide`.
+    """
     has_begun = False
     for section in report.select_sections("terminal"):
-        blocks = [block for block in section.blocks if isinstance(block, Facts | Grid) or (isinstance(block, Text) and block.lines)]
+        blocks = [
+            block
+            for block in section.blocks
+            if isinstance(block, Facts | Grid) or (isinstance(block, Text) and block.lines)
+        ]
         if blocks and section.title and has_begun:
             print_lines([""], file)
+
         for block in blocks:
             if isinstance(block, Grid):
                 print_grid(block, file, wide=wide)
@@ -43,7 +53,10 @@ def _format_lines(block: Text | Facts) -> Sequence[str]:
 
 
 def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) -> None:
-    """Print as many columns as fit, and name the others; all of them if `wide`.  Colour only on a terminal, and not with NO_COLOR."""
+    """Print as many columns as fit, and name the others; all of them if `wide`.
+
+    Colour only on a terminal, and not with NO_COLOR.
+    """
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text as Literally
@@ -65,21 +78,34 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
         if title == grid.prose and not wide:
             # Free text also gets the width that is left over.
             cells = [_fill(cell, needed + max(0, width - _sum_widths(widths))) for cell in cells]
-        table.add_column(Literally(_fill(title, needed)), justify="right" if grid.is_numeric(column) else "left", no_wrap=True)
+        table.add_column(
+            Literally(_fill(title, needed)),
+            justify="right" if grid.is_numeric(column) else "left",
+            no_wrap=True,
+        )
         columns.append(cells)
     for index, row in enumerate(zip(*columns, strict=True)):
-        table.add_row(*map(Literally, row), style="bold green" if index == grid.emphasised else None)
+        table.add_row(
+            *map(Literally, row), style="bold green" if index == grid.emphasised else None
+        )
     console = Console(file=stream, highlight=False, width=10_000)  # nothing is cut or folded
     with console.capture() as capture:
         console.print(table)
     stream.write("".join(line.rstrip() + "\n" for line in capture.get().splitlines()))
     if len(widths) < len(grid.header):
-        stream.write(_fill(f"more columns with --wide: {', '.join(grid.header[len(widths) :])}", width, "  ") + "\n")
+        stream.write(
+            _fill(f"more columns with --wide: {', '.join(grid.header[len(widths) :])}", width, "  ")
+            + "\n"
+        )
     stream.flush()
 
 
 def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool = False) -> None:
-    """Print lines of text.  On a terminal, or with `wrap`, they are wrapped between words; elsewhere they stay whole, for grep."""
+    """Print lines of text.
+
+    On a terminal, or with `wrap`, they are wrapped between words; elsewhere they stay whole, for
+    grep.
+    """
     stream = file or sys.stdout
     for line in map(make_printable, lines):
         stream.write((wrap_line(line) if wrap or stream.isatty() else line) + "\n")
@@ -87,7 +113,10 @@ def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool 
 
 
 def wrap_line(line: str) -> str:
-    """Wrap a line to the terminal's width.  Continuation lines are indented by two blanks more than the first."""
+    """Wrap a line to the terminal's width.
+
+    Continuation lines are indented by two blanks more than the first.
+    """
     width = shutil.get_terminal_size().columns
     if len(line) > width:
         return _fill(line, width, " " * (len(line) - len(line.lstrip()) + 2))
@@ -96,16 +125,24 @@ def wrap_line(line: str) -> str:
 
 def _fill(text: str, width: int, indent: str = "") -> str:
     """Text wrapped between words; a word that is too long, like a path, stays whole."""
-    return "\n".join(textwrap.wrap(text, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False))
+    return "\n".join(
+        textwrap.wrap(
+            text, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        )
+    )
 
 
 def _measure_widths(grid: Grid, *, whole_titles: bool) -> list[int]:
-    """Characters that each column needs for its longest cell, and for its title or the longest word in it."""
+    """Characters that each column needs for its longest cell, and for its title or the longest word
+    in it.
+    """
     widths = []
     for column, title in enumerate(grid.header):
         longest = max(map(len, grid.get_column(column)), default=1)
         words = [title] if whole_titles else title.split()
-        widths.append(max(1, min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words)))
+        widths.append(
+            max(1, min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words))
+        )
     return widths
 
 

@@ -1,10 +1,12 @@
-"""Train the pretrained policy (agents/heuristics/pretrained.py): python -m drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
+"""Train the pretrained policy (agents/heuristics/pretrained.py): python -m
+drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
 
-The network first imitates the queue price. Then PPO improves it in ever new random scenarios.
-The shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million decisions. The scenarios and the
-ways to explore were improved between them, and only the last run had their present form.
-None had the rules of envs/cost/advice.py in its mask.
-The last weights are written into the package.  Other random scenarios only show the progress, since one rare miss can dominate their mean.
+The network first imitates the queue price. Then PPO improves it in ever new random scenarios. The
+shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million
+decisions. The scenarios and the ways to explore were improved between them, and only the last run
+had their present form. None had the rules of envs/cost/advice.py in its mask. The last weights are
+written into the package. Other random scenarios only show the progress, since one rare miss can
+dominate their mean.
 """
 
 from __future__ import annotations
@@ -38,25 +40,39 @@ from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.pretraining.imitation import demonstrate, imitate
 from drlctl.experiments.pretraining.improvement import SCENARIOS_PER_ROUND, Improver
-from drlctl.experiments.pretraining.scenarios import BASE_MODELS, DrawnScenario, draw_scenarios, write_uplinks
+from drlctl.experiments.pretraining.scenarios import (
+    BASE_MODELS,
+    DrawnScenario,
+    draw_scenarios,
+    write_uplinks,
+)
 from drlctl.runtime.profiling.profile import Profile, load_profile
 from drlctl.runtime.transport.link_rates import TraceRate
 
 log = logging.getLogger(__name__)
 
-SHAPE = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=NetworkConfig().hidden_size)
+SHAPE = NetworkShape(
+    state_size=len(STATE_FIELDS),
+    candidate_size=len(CANDIDATE_FIELDS),
+    hidden_size=NetworkConfig().hidden_size,
+)
 NUM_JUDGED_STEPS, NUM_JUDGED_STEPS_SLOW = 4000, 300
-"""The requests of each scenario on which the queue price and the weights are compared, in the compiled and the event-driven simulator."""
+"""The requests of each scenario on which the queue price and the weights are compared, in the
+compiled and the event-driven simulator.
+"""
 NUM_CHECKPOINTS = 4
 UPDATES_PER_SCENARIO = 12
 """Of the imitation."""
 FIRST_SCENARIO = 1_000_000
-"""Seed of the first scenario for training.  Those for evaluation begin at 0."""
+"""Seed of the first scenario for training. Those for evaluation begin at 0."""
 IGNORED = (
     "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
     "cloud_reachable",
 )  # fmt: skip
-"""State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random scenarios."""
+"""State features that get no weight.
+
+Their units are absolute, or real systems leave the range that they have in the random scenarios.
+"""
 
 
 class Judged(NamedTuple):
@@ -71,7 +87,9 @@ def select_judged(drawn_scenarios: Iterable[DrawnScenario]) -> Iterator[Judged]:
     """The scenarios in which the queue price costs less than missing half of the requests."""
     for drawn in drawn_scenarios:
         scenario = drawn.scenario
-        num_steps = NUM_JUDGED_STEPS_SLOW if list_event_driven_features(scenario) else NUM_JUDGED_STEPS
+        num_steps = (
+            NUM_JUDGED_STEPS_SLOW if list_event_driven_features(scenario) else NUM_JUDGED_STEPS
+        )
         held_out = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
         heuristic_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
         if 0 < heuristic_cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
@@ -81,11 +99,14 @@ def select_judged(drawn_scenarios: Iterable[DrawnScenario]) -> Iterator[Judged]:
 def describe_progress(scorer: CandidateScorer, judged: Sequence[Judged]) -> str:
     """The scorer's cost against the untuned queue price."""
     choose = make_action_selector(ScoringNetwork(scorer.shape, scorer.arrays()))
-    changes = np.array([100 * (each.held_out.costs(choose).mean() / each.heuristic_cost - 1) for each in judged])
+    changes = np.array(
+        [100 * (each.held_out.costs(choose).mean() / each.heuristic_cost - 1) for each in judged]
+    )
     in_fleets = changes[[each.drawn.scenario.topology.num_devices > 1 for each in judged]]
     return (
-        f"cost against the queue price {changes.mean():+.1f} % on average, median {np.median(changes):+.1f}, worst {changes.max():+.0f},"
-        f" in fleets {in_fleets.sum() / max(1, len(in_fleets)):+.1f}"
+        f"cost against the queue price {changes.mean():+.1f} % on average, median"
+        f" {np.median(changes):+.1f}, worst {changes.max():+.0f}, in fleets"
+        f" {in_fleets.sum() / max(1, len(in_fleets)):+.1f}"
     )
 
 
@@ -100,12 +121,14 @@ def pretrain(
     measured: TraceRate | None = None,
     start: Path | None = None,
 ) -> None:
-    """Train in random scenarios, and write the weights to `path`.  Raises OSError.
+    """Train in random scenarios, and write the weights to `path`. Raises OSError.
 
-    `num_shown`: the scenarios in which the queue price is imitated. `start`: weights that replace the imitation.
+    `num_shown`: the scenarios in which the queue price is imitated. `start`: weights that replace
+    the imitation.
     """
     torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, which is slow
+    # The gradients of unlikely candidates are denormal, which is slow.
+    torch.set_flush_denormal(True)
     torch.manual_seed(seed)
     rng = np.random.default_rng(seed)
     draw = partial(draw_scenarios, profiles, measured=measured)
@@ -125,23 +148,54 @@ def pretrain(
     with ProcessPoolExecutor(mp_context=multiprocessing.get_context("fork")) as pool:
         improver = Improver(scorer, draw, pool)
         for number in range(1, num_rounds + 1):
-            improver.play_round(first_seed + num_shown + number * SCENARIOS_PER_ROUND, number / num_rounds)
+            improver.play_round(
+                first_seed + num_shown + number * SCENARIOS_PER_ROUND, number / num_rounds
+            )
             save_file(scorer.arrays(), path)
             if number % max(1, num_rounds // NUM_CHECKPOINTS) == 0:
                 minutes = (time.perf_counter() - started_at_s) / 60
-                log.info("round %d, %d decisions, %.1f min: %s", number, improver.num_steps, minutes, describe_progress(scorer, judged))
+                log.info(
+                    "round %d, %d decisions, %.1f min: %s",
+                    number,
+                    improver.num_steps,
+                    minutes,
+                    describe_progress(scorer, judged),
+                )
 
 
 def main() -> None:
     """Run the training from the command line."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=400, help="number of PPO's rounds, each in new scenarios")
-    parser.add_argument("--shown", type=int, default=300, help="number of scenarios in which the queue price is imitated")
-    parser.add_argument("--judged", type=int, default=60, help="number of other scenarios that show the progress")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--rounds", type=int, default=400, help="number of PPO's rounds, each in new scenarios"
+    )
+    parser.add_argument(
+        "--shown",
+        type=int,
+        default=300,
+        help="number of scenarios in which the queue price is imitated",
+    )
+    parser.add_argument(
+        "--judged", type=int, default=60, help="number of other scenarios that show the progress"
+    )
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
-    parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks a third of the scenarios replay")
-    parser.add_argument("--start", type=Path, help="weights to go on from; give another --seed for new scenarios")
+    parser.add_argument(
+        "--profile",
+        type=Path,
+        action="append",
+        default=[],
+        help="further profiles, besides the installed ones",
+    )
+    parser.add_argument(
+        "--traces",
+        type=Path,
+        help="folder of measured traces, whose uplinks a third of the scenarios replay",
+    )
+    parser.add_argument(
+        "--start", type=Path, help="weights to go on from; give another --seed for new scenarios"
+    )
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")

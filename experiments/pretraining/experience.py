@@ -1,16 +1,19 @@
 """Episodes of the network in one scenario, as samples for PPO. There are three ways to explore.
 
-With *sampled actions*, groups of environments play the same episode, and each draws its actions from the policy.
-An action's advantage is relative to its group, so that bursts and outages add little noise.
-Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
+With *sampled actions*, groups of environments play the same episode, and each draws its actions
+from the policy. An action's advantage is relative to its group, so that bursts and outages add
+little noise.
+Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments",
+ICLR 2019.
 
-In a fleet or a long queue, one decision's effect on the others is lost among their many steps.
-So with *varied prices*, each environment multiplies the network's prices by random factors for a whole episode.
-Its advantage is the true cost of all devices, relative to that in the other environments.
+In a fleet or a long queue, one decision's effect on the others is lost among their many steps. So
+with *varied prices*, each environment multiplies the network's prices by random factors for a whole
+episode. Its advantage is the true cost of all devices, relative to that in the other environments.
 Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
 
-Neither leaves a deep local optimum, such as computing everything on an overloaded device under a privacy limit. So the queue price
-*competes* with the network, which imitates it only in the scenarios where the rule wins.
+Neither leaves a deep local optimum, such as computing everything on an overloaded device under a
+privacy limit. So the queue price *competes* with the network, which imitates it only in the
+scenarios where the rule wins.
 
 In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
 """
@@ -35,21 +38,30 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
 LARGE_FLEET, MANY_ARRIVALS = 4, 25
-"""Prices are varied in fleets of at least this size, and in half of the other scenarios with so many arrivals within a deadline."""
+"""Prices are varied in fleets of at least this size, and in half of the other scenarios with so
+many arrivals within a deadline.
+"""
 SLOW_SHARE = 0.3
 """The share of the event-driven scenarios that are played. Each takes as long as ten others."""
 NUM_BEST = 5
-"""Only the candidates with the highest scores are explored and stored, which makes an update several times faster."""
+"""Only the candidates with the highest scores are explored and stored, which makes an update
+several times faster.
+"""
 NUM_SAMPLING, GROUP_SIZE = 48, 8
 GAMMA, GAE_LAMBDA = 0.985, 0.93
 PRICE_SPREAD = 0.6
 """The standard deviation of the logarithms of the factors."""
 NUM_VARIED, NUM_VARIED_SLOW = 32, 6
-"""Environments with varied prices for each episode, in the compiled and in the event-driven simulator."""
+"""Environments with varied prices for each episode, in the compiled and in the event-driven
+simulator.
+"""
 MAX_SHIFTED = 3000
-"""The samples of one episode share their noise, so more of them would outweigh the other scenarios."""
+"""The samples of one episode share their noise, so more of them would outweigh the other scenarios.
+"""
 NUM_RACES, FULL_LEAD = 6, 0.1
-"""The episodes that rule and network both play, and the rule's relative lead at which it is imitated with the full weight."""
+"""The episodes that rule and network both play, and the rule's relative lead at which it is
+imitated with the full weight.
+"""
 CERTAIN = -0.003
 """A decision whose best candidate has a higher log probability teaches nothing."""
 NUM_CRITIC_INPUTS = 3
@@ -60,15 +72,22 @@ class Experience(NamedTuple):
     """The samples of one scenario."""
 
     decisions: ObsTensors
-    """Observations with K candidates, their `log_probabilities`, and the `weights` by which each should become more likely."""
+    """Observations with K candidates, their `log_probabilities`, and the `weights` by which each
+    should become more likely.
+    """
     returns: ObsTensors | None
     """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
     num_steps: int
     heuristic_lead: float = 0.0
-    """How much less the queue price costs than the network, relative to the mean of both; 0 unless the two have competed."""
+    """How much less the queue price costs than the network, relative to the mean of both.
+
+    It is 0 unless the two have competed.
+    """
 
 
-def explore(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
+def explore(
+    drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+) -> Iterator[Experience | None]:
     """The experience of a scenario, in the ways that suit it."""
     scenario = drawn.scenario
     if list_event_driven_features(scenario):
@@ -77,7 +96,11 @@ def explore(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, r
         return
 
     is_fleet = scenario.topology.num_devices >= LARGE_FLEET
-    arrivals = scenario.topology.num_devices * compute_mean_rate_per_s(scenario.workload) * scenario.workload.deadline_s
+    arrivals = (
+        scenario.topology.num_devices
+        * compute_mean_rate_per_s(scenario.workload)
+        * scenario.workload.deadline_s
+    )
     yield compete_with_heuristic(drawn, network, rng)
     if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
         yield vary_prices(drawn, network, rng)
@@ -85,9 +108,13 @@ def explore(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, r
         yield sample_actions(drawn, network, critic, rng)
 
 
-def sample_actions(drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Experience | None:
+def sample_actions(
+    drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+) -> Experience | None:
     """The experience of a scenario with sampled actions; None if they make no difference there."""
-    sim = choose_simulator(drawn.scenario)(*drawn[:2], NUM_SAMPLING, decisions=drawn.decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(
+        *drawn[:2], NUM_SAMPLING, decisions=drawn.decisions, expected_error=True, pool_size=1
+    )
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(NUM_SAMPLING) // GROUP_SIZE)
     envs = np.arange(NUM_SAMPLING)
@@ -106,10 +133,21 @@ def sample_actions(drawn: DrawnScenario, network: ScoringNetwork, critic: StateV
         reward = step.reward + pending_cost
         pending_cost = np.zeros(NUM_SAMPLING) if step.done[0] else sim.pending_cost.copy()
         reward -= pending_cost  # shaping, as with OffloadVectorEnv's `looks_ahead`
-        steps.append((features.state, features.candidates[envs[:, None], best], logits, choice, reward.astype(np.float32)))
+        steps.append(
+            (
+                features.state,
+                features.candidates[envs[:, None], best],
+                logits,
+                choice,
+                reward.astype(np.float32),
+            )
+        )
 
         total_cost = total_cost - reward
-        if index == sim.num_requests // 4 and _centre(total_cost).std() <= 0.001 * total_cost.mean():
+        if (
+            index == sim.num_requests // 4
+            and _centre(total_cost).std() <= 0.001 * total_cost.mean()
+        ):
             return None
 
     state, candidates, logits, choice, reward = map(np.stack, zip(*steps, strict=True))
@@ -117,12 +155,18 @@ def sample_actions(drawn: DrawnScenario, network: ScoringNetwork, critic: StateV
     price_of_miss = price_miss(drawn.scenario.objective, drawn.scenario.workload.deadline_s)
     advantages, returns = _estimate_advantages(observed, reward, price_of_miss, critic)
 
-    observed["weights"] = torch.from_numpy(advantages.reshape(-1, 1) * np.eye(NUM_BEST, dtype=np.float32)[choice.ravel()])
+    observed["weights"] = torch.from_numpy(
+        advantages.reshape(-1, 1) * np.eye(NUM_BEST, dtype=np.float32)[choice.ravel()]
+    )
     is_open = observed["log_probabilities"][:, 0] < CERTAIN
-    return Experience({name: values[is_open] for name, values in observed.items()}, returns, choice.size)
+    return Experience(
+        {name: values[is_open] for name, values in observed.items()}, returns, choice.size
+    )
 
 
-def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+def vary_prices(
+    drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+) -> Experience | None:
     """The experience of a scenario with varied prices; None if they make no difference there."""
     is_slow = bool(list_event_driven_features(drawn.scenario))
     num_varied = NUM_VARIED_SLOW if is_slow else NUM_VARIED
@@ -131,7 +175,9 @@ def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Ge
     noise = rng.normal(0, PRICE_SPREAD, (num_varied // 2, 1, len(CANDIDATE_FIELDS)))
     factors = np.tile(np.exp([*noise, *-noise]), (num_episodes, 1, 1)).astype(np.float32)
 
-    sim = choose_simulator(drawn.scenario)(*drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(
+        *drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1
+    )
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(num_envs) // num_varied)
     envs = np.arange(num_envs)
@@ -145,7 +191,12 @@ def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Ge
         if rng.random() < 3 * MAX_SHIFTED / (num_envs * sim.num_requests):
             logits = _sum_terms(terms, features.mask)
             best = _rank(np.maximum(log_softmax(logits, axis=1), log_softmax(varied, axis=1)))
-            steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, varied))))
+            steps.append(
+                (
+                    features.state,
+                    *(each[envs[:, None], best] for each in (features.candidates, logits, varied)),
+                )
+            )
 
         step = sim.step(varied.argmax(axis=1))
         raw = step.raw
@@ -160,13 +211,20 @@ def vary_prices(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Ge
     return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
 
 
-def compete_with_heuristic(drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
-    """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this scenario."""
+def compete_with_heuristic(
+    drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+) -> Experience | None:
+    """The queue price's decisions in the states that it and the network visit.
+
+    The result is None unless it clearly costs less in this scenario.
+    """
     if list_event_driven_features(drawn.scenario):  # it would take too long
         return None
 
     num_envs = 2 * NUM_RACES
-    sim = choose_simulator(drawn.scenario)(*drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(
+        *drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1
+    )
     encoder = Encoder(sim.cost_model)
     rule = QueuePrice(sim.cost_model, dtype=np.float32)
     envs = np.arange(num_envs)
@@ -182,7 +240,12 @@ def compete_with_heuristic(drawn: DrawnScenario, network: ScoringNetwork, rng: n
         advised[envs, of_heuristic] = 0.0
 
         best = _rank(np.maximum(log_softmax(logits, axis=1), advised))
-        steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, advised))))
+        steps.append(
+            (
+                features.state,
+                *(each[envs[:, None], best] for each in (features.candidates, logits, advised)),
+            )
+        )
 
         step = sim.step(np.where(envs < NUM_RACES, of_heuristic, logits.argmax(axis=1)))
         raw = step.raw
@@ -193,20 +256,33 @@ def compete_with_heuristic(drawn: DrawnScenario, network: ScoringNetwork, rng: n
     if sure_lead < FULL_LEAD / 10:
         return None
     advantages = np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD))
-    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(heuristic_lead=float(sure_lead))
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(
+        heuristic_lead=float(sure_lead)
+    )
 
 
-def _shift_policy(steps: Sequence[tuple[Float32, ...]], advantages: np.ndarray, num_steps: int, rng: np.random.Generator) -> Experience:
-    """Samples that move the policy towards another one where `advantages` [T * N] are positive, and away from it elsewhere.
+def _shift_policy(
+    steps: Sequence[tuple[Float32, ...]],
+    advantages: np.ndarray,
+    num_steps: int,
+    rng: np.random.Generator,
+) -> Experience:
+    """Samples that move the policy towards another one where `advantages` [T * N] are positive, and
+    away from it elsewhere.
 
     Each step has the states, the candidates, and the logits of the policy and of the other one.
     """
     state, candidates, logits, other_logits = map(np.stack, zip(*steps, strict=True))
     observed = _pack(state, candidates, logits)
-    shift = _pack(state, candidates, other_logits)["log_probabilities"].exp() - observed["log_probabilities"].exp()
+    shift = (
+        _pack(state, candidates, other_logits)["log_probabilities"].exp()
+        - observed["log_probabilities"].exp()
+    )
     observed["weights"] = torch.tensor(advantages[:, None], dtype=torch.float32) * shift
 
-    kept = torch.from_numpy(rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:MAX_SHIFTED])
+    kept = torch.from_numpy(
+        rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:MAX_SHIFTED]
+    )
     return Experience({name: values[kept] for name, values in observed.items()}, None, num_steps)
 
 
@@ -234,17 +310,26 @@ def _sum_terms(terms: Float32, mask: np.ndarray) -> Float32:
 def _pack(state: Float32, candidates: Float32, logits: Float32) -> ObsTensors:
     """Arrays [T, N, ...] -> tensors [T * N, ...], with masked candidates up to K."""
     missing = NUM_BEST - logits.shape[2]
-    padded = torch.nn.functional.pad(torch.from_numpy(logits), (0, missing), value=MASKED_LOGIT).flatten(end_dim=1)
+    padded = torch.nn.functional.pad(
+        torch.from_numpy(logits), (0, missing), value=MASKED_LOGIT
+    ).flatten(end_dim=1)
     return {
         "state": torch.from_numpy(state).flatten(end_dim=1),
-        "candidates": torch.nn.functional.pad(torch.from_numpy(candidates), (0, 0, 0, missing)).flatten(end_dim=1),
+        "candidates": torch.nn.functional.pad(
+            torch.from_numpy(candidates), (0, 0, 0, missing)
+        ).flatten(end_dim=1),
         "mask": (padded > MASKED_LOGIT).float(),
         "log_probabilities": padded.log_softmax(dim=1),
     }
 
 
-def _estimate_advantages(observed: ObsTensors, reward: Float32, price_of_miss: float, critic: StateValue) -> tuple[Float32, ObsTensors]:
-    """The generalised advantages [T, N] of rewards [T, N], and the critic's samples. It learns only the differences within a group."""
+def _estimate_advantages(
+    observed: ObsTensors, reward: Float32, price_of_miss: float, critic: StateValue
+) -> tuple[Float32, ObsTensors]:
+    """The generalised advantages [T, N] of rewards [T, N], and the critic's samples.
+
+    It learns only the differences within a group.
+    """
     mean_cost = max(-float(reward.mean()), 1e-6 * price_of_miss)
     reward = _centre(reward)
     unit = float(reward.std()) + 0.15 * mean_cost  # so that no scenario dominates

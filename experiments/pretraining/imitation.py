@@ -1,4 +1,6 @@
-"""A warm start by behaviour cloning of the queue price, so that PPO need not discover what rare scenarios demand."""
+"""A warm start by behaviour cloning of the queue price, so that PPO need not discover what rare
+scenarios demand.
+"""
 
 from __future__ import annotations
 
@@ -25,19 +27,26 @@ BATCH_SIZE, LEARNING_RATE = 512, 5e-3
 def demonstrate(drawn_scenarios: Iterable[DrawnScenario], rng: np.random.Generator) -> ObsTensors:
     """Observations of a randomised queue price in these scenarios, with its `probabilities` [N, K]."""
     steps = [step for drawn in drawn_scenarios for step in _play(drawn, rng)]
-    return {name: torch.tensor(np.concatenate([step[name] for step in steps]), dtype=torch.float32) for name in steps[0]}
+    return {
+        name: torch.tensor(np.concatenate([step[name] for step in steps]), dtype=torch.float32)
+        for name in steps[0]
+    }
 
 
 def compute_prior(rule: QueuePrice, raw: RawState) -> np.ndarray:
     """The logits [N, K] of the randomised queue price; minus infinity for masked decisions."""
     values = rule.values(raw).T
     least = values.min(axis=1, keepdims=True)
-    return -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss))
+    return -SHARPNESS * np.sqrt(
+        USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss)
+    )
 
 
 def _play(drawn: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
     num_episodes = 2 if list_event_driven_features(drawn.scenario) else NUM_EPISODES
-    sim = choose_simulator(drawn.scenario)(drawn.scenario, drawn.profile, num_episodes, decisions=drawn.decisions, pool_size=1)
+    sim = choose_simulator(drawn.scenario)(
+        drawn.scenario, drawn.profile, num_episodes, decisions=drawn.decisions, pool_size=1
+    )
     rule = QueuePrice(sim.cost_model)
     encoder = Encoder(sim.cost_model)
     padding = [(0, 0), (0, NUM_CANDIDATES - len(drawn.decisions))]
@@ -50,7 +59,9 @@ def _play(drawn: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, 
                 "state": features.state,
                 "candidates": np.pad(features.candidates, [*padding, (0, 0)]),
                 "mask": np.pad(np.isfinite(logits), padding),
-                "probabilities": np.pad(np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True), padding),
+                "probabilities": np.pad(
+                    np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True), padding
+                ),
             }
         raw = sim.step((logits + rng.gumbel(size=logits.shape)).argmax(axis=1)).raw
 
@@ -62,7 +73,8 @@ def imitate(scorer: CandidateScorer, shown: ObsTensors, num_updates: int) -> Non
     for rows in torch.randint(len(shown["mask"]), (num_updates, BATCH_SIZE)):
         batch = {name: values[rows] for name, values in shown.items()}
         optimiser.zero_grad()
-        torch.nn.functional.cross_entropy(scorer(batch), batch["probabilities"]).backward()  # type: ignore[no-untyped-call]  # torch does not type it
+        # torch does not type it.
+        torch.nn.functional.cross_entropy(scorer(batch), batch["probabilities"]).backward()  # type: ignore[no-untyped-call]
         torch.nn.utils.clip_grad_norm_(scorer.parameters(), 1.0)
         optimiser.step()
         schedule.step()

@@ -1,4 +1,6 @@
-"""Random networks for pretraining: a profile with other stage times and sizes, the owner's rules, and the actions that they leave."""
+"""Random networks for pretraining: a profile with other stage times and sizes, the owner's rules,
+and the actions that they leave.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,10 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
 
 NUM_CANDIDATES = 24
-"""Largest number of actions. Fewer than usual make training faster, and the scorer works for any number."""
+"""Largest number of actions.
+
+Fewer than usual make training faster, and the scorer works for any number.
+"""
 RULES = (
     LossyConfig(under_pressure=()),
     LossyConfig(always=(ALL_TECHNIQUES,)),
@@ -53,11 +58,17 @@ def draw_network(profile: Profile, number: int) -> Network:
     rng = np.random.default_rng([number, profile.num_stages])
     lossy = RULES[number % len(RULES)]
     changed = _vary_stages(profile, rng)
-    if CONFIDENT_EXITS not in lossy.always and rng.random() < (0.75 if lossy.under_pressure else 0.4):
+    if CONFIDENT_EXITS not in lossy.always and rng.random() < (
+        0.75 if lossy.under_pressure else 0.4
+    ):
         changed = _make_ladder(changed, rng)
 
     similarities = changed.variants[changed.full_variant].reconstruction_ssim[1:-1]
-    max_similarity = min(0.999, float(rng.choice(similarities)) + 1e-3) if similarities and rng.random() < 0.3 else 1.0
+    max_similarity = (
+        min(0.999, float(rng.choice(similarities)) + 1e-3)
+        if similarities and rng.random() < 0.3
+        else 1.0
+    )
     rules = Scenario(
         name="rules",
         model=profile.model,
@@ -72,12 +83,16 @@ def draw_network(profile: Profile, number: int) -> Network:
         for each in list_allowed_decisions(changed, rules)
         if each.cuts[1] == changed.end(each) or (has_cloud and each.cuts[0] == each.cuts[1])
     ]
-    action_set = build_action_set(build_cost_model(changed, rules, allowed), NUM_CANDIDATES, samples=720)
+    action_set = build_action_set(
+        build_cost_model(changed, rules, allowed), NUM_CANDIDATES, samples=720
+    )
     return Network(changed, lossy, max_similarity, action_set.decisions)
 
 
 def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
-    """The profile with random factors on the time of each stage and on the bytes at each partition point."""
+    """The profile with random factors on the time of each stage and on the bytes at each partition
+    point.
+    """
     time_factors = np.exp(rng.normal(0, 0.5, profile.num_stages))
     size_factors = np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
 
@@ -86,23 +101,32 @@ def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
         return tuple((varied_s * sum(times_s) / varied_s.sum()).tolist())
 
     def vary_sizes(sizes: tuple[float, ...]) -> tuple[int, ...]:
-        return tuple(max(1, round(size * factor)) for size, factor in zip(sizes, size_factors, strict=True))
+        return tuple(
+            max(1, round(size * factor)) for size, factor in zip(sizes, size_factors, strict=True)
+        )
 
     def vary(info: VariantProfile) -> VariantProfile:
         return replace(
             info,
             stage_s={tier: vary_times(times_s) for tier, times_s in info.stage_s.items()},
             cut_bytes=vary_sizes(info.cut_bytes),
-            codecs={name: replace(codec, cut_bytes=vary_sizes(codec.cut_bytes)) for name, codec in info.codecs.items()},
+            codecs={
+                name: replace(codec, cut_bytes=vary_sizes(codec.cut_bytes))
+                for name, codec in info.codecs.items()
+            },
         )
 
     return replace(profile, variants={name: vary(info) for name, info in profile.variants.items()})
 
 
 def _make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
-    """A profile like that of a user's model with unlabelled samples: each variant is faster than the last, and agrees less often."""
+    """A profile like that of a user's model with unlabelled samples: each variant is faster than
+    the last, and agrees less often.
+    """
     full = profile.variants[profile.full_variant]
-    full = replace(full, accuracy={split: (1.0,) * len(profile.exit_ends) for split in full.accuracy})
+    full = replace(
+        full, accuracy={split: (1.0,) * len(profile.exit_ends) for split in full.accuracy}
+    )
     variants = {profile.full_variant: full}
     changed: dict[tuple[str, ...], float] = {(): 0.0}
 
@@ -113,14 +137,24 @@ def _make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
         disagreement += draw_log(rng, 0.01, 0.15)
         inner_bytes = (max(200, round(size * time_share / 3)) for size in full.cut_bytes[1:])
         faster = full.scale_times(dict.fromkeys(full.stage_s, time_share))
-        variants[f"small{index}"] = replace(faster, cut_bytes=(full.cut_bytes[0], *inner_bytes), codecs=full.codecs)
+        variants[f"small{index}"] = replace(
+            faster, cut_bytes=(full.cut_bytes[0], *inner_bytes), codecs=full.codecs
+        )
         changed[f"small{index}",] = disagreement
 
     of_codecs = {codec: draw_log(rng, 0.02, 0.2) for codec in DEFAULT_CODECS[::2]}
-    changed |= {(*names, codec): share + more for names, share in changed.items() for codec, more in of_codecs.items()}
+    changed |= {
+        (*names, codec): share + more
+        for names, share in changed.items()
+        for codec, more in of_codecs.items()
+    }
     evidence = {
         ", ".join(names): Evidence(
-            techniques=names, num_examples=NUM_SAMPLES, num_changed=round(NUM_SAMPLES * share), saved_time=0, saved_traffic=0
+            techniques=names,
+            num_examples=NUM_SAMPLES,
+            num_changed=round(NUM_SAMPLES * share),
+            saved_time=0,
+            saved_traffic=0,
         )
         for names, share in changed.items()
         if names

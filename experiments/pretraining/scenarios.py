@@ -1,8 +1,11 @@
-"""Random scenarios: scenarios with other machines, links, loads and objectives, for policies that must decide anywhere.
+"""Random scenarios: scenarios with other machines, links, loads and objectives, for policies that
+must decide anywhere.
 
-Every quantity is drawn relative to others, so that the scenarios have something to decide: the device's time for the full model relative to
-the deadline, the median rate of the uplink relative to the time for an input, and loads relative to what the tiers can do.
-The ranges follow the generated sites of benchmarks/serving/sites: weak devices, servers as fast as GPUs, large responses, and fleets.
+Every quantity is drawn relative to others, so that the scenarios have something to decide: the
+device's time for the full model relative to the deadline, the median rate of the uplink relative to
+the time for an input, and loads relative to what the tiers can do. The ranges follow the generated
+sites of benchmarks/serving/sites: weak devices, servers as fast as GPUs, large responses, and
+fleets.
 """
 
 from __future__ import annotations
@@ -48,7 +51,9 @@ MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
 SATURATED_SHARE = 0.5
-"""The share of the scenarios whose load is near their capacity, where a wrong decision costs other requests most."""
+"""The share of the scenarios whose load is near their capacity, where a wrong decision costs other
+requests most.
+"""
 MAX_LOAD = 2.0
 """No scenario has a higher mean load, relative to what its cheapest actions can serve."""
 
@@ -63,8 +68,15 @@ class DrawnScenario(NamedTuple):
 
 def read_uplinks(folder: Path) -> list[dict[str, list[float]]]:
     """The traces of mobile uplinks and of 3G, the fastest first."""
-    lines = [json.loads(line) for path in sorted(folder.glob("*.jsonl.gz")) for line in gzip.decompress(path.read_bytes()).splitlines()]
-    return sorted((line for line in lines if line["direction"] == "up" or line["tech"] == "3G"), key=lambda line: -np.median(line["mbps"]))
+    lines = [
+        json.loads(line)
+        for path in sorted(folder.glob("*.jsonl.gz"))
+        for line in gzip.decompress(path.read_bytes()).splitlines()
+    ]
+    return sorted(
+        (line for line in lines if line["direction"] == "up" or line["tech"] == "3G"),
+        key=lambda line: -np.median(line["mbps"]),
+    )
 
 
 def write_uplinks(folder: Path, path: Path) -> TraceRate:
@@ -73,15 +85,22 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
     return TraceRate(path=str(path))
 
 
-def draw_scenarios(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[DrawnScenario]:
-    """Endless scenarios with a choice, each from the next seed. Some replay the `measured` uplinks, at another scale."""
+def draw_scenarios(
+    profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None
+) -> Iterator[DrawnScenario]:
+    """Endless scenarios with a choice, each from the next seed.
+
+    Some replay the `measured` uplinks, at another scale.
+    """
     for seed in itertools.count(first_seed):
         network = draw_network(profiles[seed % len(profiles)], seed)
         if len(network.decisions) > 1:
             yield draw_scenario(network, np.random.default_rng(seed), measured)
 
 
-def draw_scenario(network: Network, rng: np.random.Generator, measured: TraceRate | None = None) -> DrawnScenario:
+def draw_scenario(
+    network: Network, rng: np.random.Generator, measured: TraceRate | None = None
+) -> DrawnScenario:
     """A random scenario for a network, in which some action can meet the deadline and the load."""
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
@@ -102,13 +121,26 @@ def draw_scenario(network: Network, rng: np.random.Generator, measured: TraceRat
 
 
 def _draw_machines(
-    network: Network, num_devices: int, max_batch: int, rng: np.random.Generator, measured: TraceRate | None
+    network: Network,
+    num_devices: int,
+    max_batch: int,
+    rng: np.random.Generator,
+    measured: TraceRate | None,
 ) -> tuple[Scenario, Profile]:
-    """A scenario without its load, and the network's profile with other overheads, responses and noise."""
+    """A scenario without its load, and the network's profile with other overheads, responses and
+    noise.
+    """
     device_s = draw_log(rng, 0.015, 1.5)
-    speedup = rng.choice([draw_log(rng, 0.2, 1.5), draw_log(rng, 1.5, 20), draw_log(rng, 20, 100)], p=[0.2, 0.65, 0.15])
+    speedup = rng.choice(
+        [draw_log(rng, 0.2, 1.5), draw_log(rng, 1.5, 20), draw_log(rng, 20, 100)],
+        p=[0.2, 0.65, 0.15],
+    )
     edge_s = device_s / float(speedup)
-    deadline_s = device_s * (draw_log(rng, 0.5 if speedup < 20 else 0.15, 8) if rng.random() < 0.9 else draw_log(rng, 8, 200))
+    deadline_s = device_s * (
+        draw_log(rng, 0.5 if speedup < 20 else 0.15, 8)
+        if rng.random() < 0.9
+        else draw_log(rng, 8, 200)
+    )
     trip_s = min(deadline_s, 8 * device_s)
 
     input_bytes = network.profile.input_bytes
@@ -120,22 +152,42 @@ def _draw_machines(
     topology = Topology(
         num_devices=num_devices,
         telemetry_period_s=min(max(deadline_s * draw_log(rng, 0.05, 4), 0.005), 2.0),
-        radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))] if rng.random() < 0.1 else RadioPower(),
+        radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))]
+        if rng.random() < 0.1
+        else RadioPower(),
         device=TierConfig(full_model_s=device_s, cores=int(rng.choice([1, 1, 1, 1, 2, 4]))),
-        edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 1, 2, 4, 16])), batching=BatchingConfig(max_batch=max_batch)),
+        edge=TierConfig(
+            full_model_s=edge_s,
+            cores=int(rng.choice([1, 1, 1, 2, 4, 16])),
+            batching=BatchingConfig(max_batch=max_batch),
+        ),
         cloud=TierConfig(full_model_s=edge_s / draw_log(rng, 0.4, 5)),
         uplink=LinkConfig(
-            delay_s=trip_s * draw_log(rng, 0.001, 0.12), jitter_s=trip_s * draw_log(rng, 0.001, 0.04), rate=uplink, down_rate=fast
+            delay_s=trip_s * draw_log(rng, 0.001, 0.12),
+            jitter_s=trip_s * draw_log(rng, 0.001, 0.04),
+            rate=uplink,
+            down_rate=fast,
         ),
-        wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * draw_log(rng, 0.001, 0.02), rate=fast, down_rate=fast),
+        wan=LinkConfig(
+            delay_s=trip_s * rng.uniform(0.005, 0.25),
+            jitter_s=trip_s * draw_log(rng, 0.001, 0.02),
+            rate=fast,
+            down_rate=fast,
+        ),
     )
-    others_per_s = (rng.random() < 0.4) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    others_per_s = (
+        (rng.random() < 0.4) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    )
     scenario = Scenario(
         name="random",
         model=network.profile.model,
         topology=topology,
         lossy=network.lossy,
-        workload=WorkloadConfig(deadline_s=deadline_s, timeout_s=max(30.0, 4 * deadline_s), max_similarity=network.max_similarity),
+        workload=WorkloadConfig(
+            deadline_s=deadline_s,
+            timeout_s=max(30.0, 4 * deadline_s),
+            max_similarity=network.max_similarity,
+        ),
         background=BackgroundConfig(
             rate_per_s=others_per_s,
             burst_rate_per_s=others_per_s * draw_log(rng, 1, 2),
@@ -144,15 +196,25 @@ def _draw_machines(
         ),
         objective=_draw_objective(deadline_s, device_s, input_bytes, rng),
     )
-    overheads = Overheads(base_s=trip_s * draw_log(rng, 0.001, 0.08), uplink_s=trip_s * draw_log(rng, 0.001, 0.05))
-    return scenario, replace(network.profile, overheads=overheads, result_bytes=result_bytes, speed_trace=_draw_speeds(deadline_s, rng))
+    overheads = Overheads(
+        base_s=trip_s * draw_log(rng, 0.001, 0.08), uplink_s=trip_s * draw_log(rng, 0.001, 0.05)
+    )
+    return scenario, replace(
+        network.profile,
+        overheads=overheads,
+        result_bytes=result_bytes,
+        speed_trace=_draw_speeds(deadline_s, rng),
+    )
 
 
-def _draw_uplink(bytes_per_s: float, deadline_s: float, rng: np.random.Generator, measured: TraceRate | None) -> RateConfig:
+def _draw_uplink(
+    bytes_per_s: float, deadline_s: float, rng: np.random.Generator, measured: TraceRate | None
+) -> RateConfig:
     if rng.random() < 0.3:
         return ConstantRate(bytes_per_s=bytes_per_s)
     if measured is not None and rng.random() < 0.5:
         return replace(measured, scale=bytes_per_s / USUAL_UPLINK_BYTES_PER_S)
+
     return CellularRate(
         median_bytes_per_s=bytes_per_s,
         sigma=rng.uniform(0.1, 1.6),
@@ -163,7 +225,9 @@ def _draw_uplink(bytes_per_s: float, deadline_s: float, rng: np.random.Generator
     )
 
 
-def _draw_objective(deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator) -> Objective:
+def _draw_objective(
+    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
+) -> Objective:
     """Half of the objectives resemble those of sites and of the shipped scenarios."""
     if rng.random() < 0.5:
         return Objective(
@@ -171,17 +235,26 @@ def _draw_objective(deadline_s: float, device_s: float, input_bytes: float, rng:
             error=20.0 if rng.random() < 0.5 else draw_log(rng, 1.5, 20),
             energy_per_joule=draw_log(rng, 0.005, 0.1) / device_s,
         )
+
     return Objective(
         latency_per_s=(rng.random() < 0.85) * draw_log(rng, 0.3, 10) / deadline_s,
         miss=draw_log(rng, 0.3, 3) if rng.random() < 0.6 else draw_log(rng, 3, 300),
         error=draw_log(rng, 0.7, 30),
-        energy_per_joule=(draw_log(rng, 0.0005, 0.04) if rng.random() < 0.8 else draw_log(rng, 0.04, 3)) / device_s,
+        energy_per_joule=(
+            draw_log(rng, 0.0005, 0.04) if rng.random() < 0.8 else draw_log(rng, 0.04, 3)
+        )
+        / device_s,
         uplink_per_byte=(rng.random() < 0.3) * draw_log(rng, 0.03, 10) / input_bytes,
     )
 
 
-def _draw_load(drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool) -> WorkloadConfig | None:
-    """Arrivals for several deadlines; None if the scenario cannot serve them, or if an episode would be too long."""
+def _draw_load(
+    drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool
+) -> WorkloadConfig | None:
+    """Arrivals for several deadlines.
+
+    The result is None if the scenario cannot serve them, or if an episode would be too long.
+    """
     scenario = drawn.scenario
     deadline_s = scenario.workload.deadline_s
     num_devices = scenario.topology.num_devices
@@ -195,7 +268,9 @@ def _draw_load(drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: 
     elif rng.random() < 0.6:
         rate_per_s = capacity_per_s * draw_log(rng, 0.15, 1.5)
     else:
-        rate_per_s = draw_log(rng, 0.15, 4) / max(scenario.topology.device.full_model_s or 0.0, deadline_s / 8)
+        rate_per_s = draw_log(rng, 0.15, 4) / max(
+            scenario.topology.device.full_model_s or 0.0, deadline_s / 8
+        )
     workload = replace(
         scenario.workload,
         rate_per_s=rate_per_s,
@@ -207,7 +282,9 @@ def _draw_load(drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: 
     mean_per_s = compute_mean_rate_per_s(workload)
     is_slow = bool(list_event_driven_features(scenario))
     max_steps = MAX_STEPS_SLOW if is_slow else min(MAX_STEPS, 400 * num_devices)
-    usual_requests = max_steps / 2 / num_devices if is_slow else max(120 / math.sqrt(num_devices), 24)
+    usual_requests = (
+        max_steps / 2 / num_devices if is_slow else max(120 / math.sqrt(num_devices), 24)
+    )
     num_requests = int(max(usual_requests, MIN_DEADLINES * mean_per_s * deadline_s))
     if mean_per_s > MAX_LOAD * capacity_per_s or num_requests * num_devices > max_steps:
         return None
@@ -219,20 +296,28 @@ def estimate_capacity_per_s(drawn: DrawnScenario) -> float:
     topology = drawn.scenario.topology
     costs = build_cost_model(drawn.profile, drawn.scenario, drawn.decisions)
     device_s, edge_s, cloud_s = (costs.mean(f"{tier}_s") for tier in ("device", "edge", "cloud"))
-    link_s = costs.mean("uplink_bytes") / compute_median_rate(topology.uplink, drawn.profile.uplink, "uplink")
+    link_s = costs.mean("uplink_bytes") / compute_median_rate(
+        topology.uplink, drawn.profile.uplink, "uplink"
+    )
     is_in_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
 
     if not is_in_time.any():
         return 0.0
 
     shared_s = topology.num_devices * np.array([edge_s / (topology.edge.cores or 1), cloud_s])
-    occupied_s = np.array([device_s / (topology.device.cores or 1), link_s, *shared_s])[:, is_in_time]
+    occupied_s = np.array([device_s / (topology.device.cores or 1), link_s, *shared_s])[
+        :, is_in_time
+    ]
     best = linprog(-np.ones(occupied_s.shape[1]), A_ub=occupied_s, b_ub=np.ones(len(occupied_s)))
     return float(-best.fun)
 
 
 def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:
-    """Service times with noise, which changes eight times in a deadline, and with phases that last eight deadlines."""
-    noise, phases = (rng.normal(0, max(0.0, rng.uniform(-0.1, 0.25)), (num, 3)) for num in (1024, 16))
+    """Service times with noise, which changes eight times in a deadline, and with phases that last
+    eight deadlines.
+    """
+    noise, phases = (
+        rng.normal(0, max(0.0, rng.uniform(-0.1, 0.25)), (num, 3)) for num in (1024, 16)
+    )
     factors = np.exp(noise + phases.repeat(64, axis=0))
     return SpeedTrace(tuple(map(tuple, (factors / factors.mean(axis=0)).tolist())), deadline_s / 8)

@@ -1,6 +1,8 @@
-"""The results of one arm of a comparison, live or simulated: columns by training seed, episode and request.
+"""The results of one arm of a comparison, live or simulated: columns by training seed, episode and
+request.
 
-An arm is a policy, or one setting of a study.  A comparison is a mapping from the names of its arms to their `Results`.
+An arm is a policy, or one setting of a study. A comparison is a mapping from the names of its arms
+to their `Results`.
 """
 
 from __future__ import annotations
@@ -18,7 +20,10 @@ from drlctl.runtime.messages import Decision
 
 
 def _compute_sim_error_percent(record: Record) -> float | None:
-    """The error of the simulated latency for the same decision, in percent of the live latency; None unless both were answered."""
+    """The error of the simulated latency for the same decision, in percent of the live latency.
+
+    The result is None unless both were answered.
+    """
     if record.simulated_latency_s is None or record.failed or record.latency_s <= 0:
         return None
     return 100 * (record.simulated_latency_s / record.latency_s - 1)
@@ -37,7 +42,9 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "cost": lambda record: record.cost,
     "device": lambda record: record.device,
     "arrival_s": lambda record: record.arrival_s,
-    "latency_s": lambda record: max(record.latency_s, record.deadline_s) if record.failed else record.latency_s,
+    "latency_s": lambda record: (
+        max(record.latency_s, record.deadline_s) if record.failed else record.latency_s
+    ),
     "miss": lambda record: record.missed,
     "failed": lambda record: record.failed,
     "right": lambda record: False if record.failed else record.correct,
@@ -57,7 +64,8 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
 }
 """Column -> its value for a record; None if that is not known.
 
-A request without a prediction is not `right`, and its `latency_s` is at least its deadline, so that an early refusal is not fast.
+A request without a prediction is not `right`, and its `latency_s` is at least its deadline, so that
+an early refusal is not fast.
 """
 
 
@@ -72,22 +80,31 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one arm."""
 
     seeds: tuple[int, ...]
-    """The seeds of the episodes.  A request of an episode is the same in all arms: it has the same arrival, input and link rates."""
+    """The seeds of the episodes.
+
+    A request of an episode is the same in all arms: it has the same arrival, input and link rates.
+    """
     columns: dict[str, FloatArray]
     """Name -> float64 [training seeds, episodes, requests]; NaN where a value is not known.
 
-    `cost` is known for every request that took part.  The other names of `COLUMNS` may be missing, and a study may add its own.
+    `cost` is known for every request that took part. The other names of `COLUMNS` may be missing,
+    and a study may add its own.
     """
     first_actions: dict[int, ChosenAction] = {}
     """Request id -> its action, in the first episode of the first training seed."""
 
     @property
     def num_trainings(self) -> int:
-        """The number of training seeds: 1 unless the arm is a policy that was trained several times."""
+        """The number of training seeds: 1 unless the arm is a policy that was trained several
+        times.
+        """
         return len(self.columns["cost"])
 
     def get_known(self, name: str) -> FloatArray:
-        """The known values of a column, [N].  Raises KeyError for a name that is neither here nor in `COLUMNS`."""
+        """The known values of a column, [N].
+
+        Raises KeyError for a name that is neither here nor in `COLUMNS`.
+        """
         if name not in self.columns and name in COLUMNS:
             return np.empty(0)
         return _drop_unknown(self.columns[name])
@@ -100,7 +117,9 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     def split_by_episode(self, name: str) -> list[FloatArray]:
-        """For each seed, the known values of its requests in order, as means over the training seeds."""
+        """For each seed, the known values of its requests in order, as means over the training
+        seeds.
+        """
         return [_drop_unknown(episode) for episode in self.columns[name].mean(axis=0)]
 
     def average_by_training(self, name: str) -> FloatArray:
@@ -109,19 +128,32 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     def where(self, keep: np.ndarray) -> Results:
         """Only the requests for which `keep`, bool [episodes, requests], is true."""
-        return Results(seeds=self.seeds, columns={name: np.where(keep, values, np.nan) for name, values in self.columns.items()})
+        return Results(
+            seeds=self.seeds,
+            columns={name: np.where(keep, values, np.nan) for name, values in self.columns.items()},
+        )
 
 
 def tabulate_records(records: Sequence[Record]) -> Results:
-    """All `COLUMNS` of the records of one arm, at least one.  The episodes are in the order of their seeds."""
+    """All `COLUMNS` of the records of one arm, at least one.
+
+    The episodes are in the order of their seeds.
+    """
     seeds = sorted({record.seed for record in records})
     episodes = np.searchsorted(seeds, [record.seed for record in records])
     requests = np.array([record.request_id for record in records])
     columns: dict[str, FloatArray] = {}
     for name, value in COLUMNS.items():
         columns[name] = np.full((1, len(seeds), requests.max() + 1), np.nan)
-        columns[name][0, episodes, requests] = np.array([value(record) for record in records], dtype=np.float64)
-    actions = {one.request_id: ChosenAction(one.decision, one.placement) for one in records if one.seed == seeds[0] and one.decision}
+        columns[name][0, episodes, requests] = np.array(
+            [value(record) for record in records], dtype=np.float64
+        )
+
+    actions = {
+        one.request_id: ChosenAction(one.decision, one.placement)
+        for one in records
+        if one.seed == seeds[0] and one.decision
+    }
     return Results(seeds=tuple(seeds), columns=columns, first_actions=actions)
 
 
@@ -132,7 +164,11 @@ def tabulate_arms(records: Iterable[Record]) -> dict[str, Results]:
 
 def join_episodes(parts: Sequence[Results]) -> Results:
     """The results of one arm on several groups of episodes, in their order."""
-    return replace(parts[0], seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenate(parts, axis=1))
+    return replace(
+        parts[0],
+        seeds=tuple(seed for part in parts for seed in part.seeds),
+        columns=_concatenate(parts, axis=1),
+    )
 
 
 def join_trainings(parts: Sequence[Results]) -> Results:
@@ -141,7 +177,10 @@ def join_trainings(parts: Sequence[Results]) -> Results:
 
 
 def pair_arms(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:
-    """Restrict both arms to the requests for which both have a value in `column`.  There may be no such requests."""
+    """Restrict both arms to the requests for which both have a value in `column`.
+
+    There may be no such requests.
+    """
     seeds = tuple(sorted({*left.seeds} & {*right.seeds}))
     num_requests = min(arm.columns["cost"].shape[2] for arm in (left, right))
     left = _select(left, seeds, num_requests)
@@ -153,11 +192,19 @@ def pair_arms(left: Results, right: Results, column: str = "cost") -> tuple[Resu
 def _select(results: Results, seeds: tuple[int, ...], num_requests: int) -> Results:
     place = {seed: index for index, seed in enumerate(results.seeds)}
     episodes = [place[seed] for seed in seeds]
-    return Results(seeds=seeds, columns={name: values[:, episodes, :num_requests] for name, values in results.columns.items()})
+    return Results(
+        seeds=seeds,
+        columns={
+            name: values[:, episodes, :num_requests] for name, values in results.columns.items()
+        },
+    )
 
 
 def _concatenate(parts: Sequence[Results], axis: int) -> dict[str, FloatArray]:
-    return {name: np.concatenate([part.columns[name] for part in parts], axis=axis) for name in parts[0].columns}
+    return {
+        name: np.concatenate([part.columns[name] for part in parts], axis=axis)
+        for name in parts[0].columns
+    }
 
 
 def _drop_unknown(values: FloatArray) -> FloatArray:

@@ -1,12 +1,16 @@
-"""The table of metrics: name, unit, definition and direction of every figure for a group of requests.
+"""The table of metrics: name, unit, definition and direction of every figure for a group of
+requests.
 
-The summaries, tables and reports of live and simulated comparisons read `METRICS`.  To add a metric, add a row there and a
-field of the same name to `Figures`.  A new value of each request also needs an entry of `COLUMNS` (experiments/results/columns.py).
+The summaries, tables and reports of live and simulated comparisons read `METRICS`. To add a metric,
+add a row there and a field of the same name to `Figures`. A new value of each request also needs an
+entry of `COLUMNS` (experiments/results/columns.py).
 
 Signs, in everything that is printed or drawn:
 
-- A difference is the row against the reference: -34%, +0.5 points.  For a technique, the reference is the same technique off.
-- A saving is a positive number with the word "saves", in a sentence.  Where nothing is saved, the sentence has another word.
+- A difference is the row against the reference: -34%, +0.5 points. For a technique, the reference
+  is the same technique off.
+- A saving is a positive number with the word "saves", in a sentence. Where nothing is saved, the
+  sentence has another word.
 """
 
 from __future__ import annotations
@@ -39,7 +43,10 @@ class Unit(msgspec.Struct, frozen=True, kw_only=True):
     """Numbers of at least this magnitude, in this unit, are written without decimals."""
 
     def write(self, value: float) -> str:
-        """Format a value, given in SI units, as a number in this unit.  The symbol is left out, except for %."""
+        """Format a value, given in SI units, as a number in this unit.
+
+        The symbol is left out, except for %.
+        """
         amount = value * self.per_si
         decimals = 0 if amount == 0 or abs(amount) >= self.whole_from else self.decimals
         return f"{amount:.{decimals}f}{'%' if self.symbol == '%' else ''}"
@@ -57,9 +64,10 @@ MB = Unit(symbol="MB", per_si=1e-6)
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """The metrics of a group of requests, in SI units; `METRICS` defines them.  None: not known.
+    """The metrics of a group of requests, in SI units; `METRICS` defines them. None: not known.
 
-    A latency percentile is None if it lies among the SLO misses, because a request without a response has no latency.
+    A latency percentile is None if it lies among the SLO misses, because a request without a
+    response has no latency.
     """
 
     requests: int
@@ -99,7 +107,9 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the metric in sentences."""
     unit: Unit = COUNT
     compute: Callable[[Results], float | None]
-    """Computes the metric from the results of at least one request; returns None if it is not known."""
+    """Computes the metric from the results of at least one request; returns None if it is not
+    known.
+    """
     better: Literal["less", "more", "neither"] = "less"
     meaning: str = ""
     """An explanation for the legend; empty if the title is enough."""
@@ -119,7 +129,10 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
         return figures.miss_fraction > self.tail
 
     def format_cell(self, figures: Figures) -> str:
-        """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
+        """The value as a table shows it; empty if it is not known.
+
+        Counts are out of all requests.
+        """
         value = getattr(figures, self.key)
         if self.is_beyond_slo(figures):
             return ">SLO"
@@ -131,10 +144,14 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compute_accuracy(results: Results) -> float | None:
-    """Correct predictions per request; a request without a prediction counts as wrong.  None if the predictions have no labels."""
+    """Correct predictions per request; a request without a prediction counts as wrong.
+
+    None if the predictions have no labels.
+    """
     num_requests = len(results.get_known("cost"))
     right = results.get_known("right")
-    # `right` is known for failed requests even without labels.  So some other request must have it too, unless all have failed.
+    # `right` is known for failed requests even without labels. So some other request must have it
+    # too, unless all have failed.
     has_labels = len(right) == num_requests or len(right) > results.get_known("failed").sum()
     if has_labels:
         return float(right.sum() / num_requests)
@@ -142,11 +159,17 @@ def compute_accuracy(results: Results) -> float | None:
 
 
 def find_worst_device_cost(results: Results) -> float | None:
-    """The highest mean cost of a device in an episode, as a mean over the episodes.  None with one device."""
+    """The highest mean cost of a device in an episode, as a mean over the episodes.
+
+    None with one device.
+    """
     if len(np.unique(results.get_known("device"))) < 2:
         return None
     # Both are [training seeds * episodes, requests].
-    costs, devices = (results.columns[name].reshape(-1, results.columns[name].shape[2]) for name in ("cost", "device"))
+    costs, devices = (
+        results.columns[name].reshape(-1, results.columns[name].shape[2])
+        for name in ("cost", "device")
+    )
     worst = []
     for cost, device, is_known in zip(costs, devices, ~np.isnan(costs), strict=True):
         _, indices, counts = np.unique(device[is_known], return_inverse=True, return_counts=True)
@@ -155,9 +178,16 @@ def find_worst_device_cost(results: Results) -> float | None:
     return float(np.mean(worst))
 
 
-def _make_reducer(column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float) -> Callable[[Results], float | None]:
-    """Make a function that applies `reduce` to the known values of a column.  It returns None if there are none."""
-    return lambda results: kind(reduce(values)) if len(values := results.get_known(column)) else None
+def _make_reducer(
+    column: str, reduce: Callable[[np.ndarray], np.number], kind: type[float] = float
+) -> Callable[[Results], float | None]:
+    """Make a function that applies `reduce` to the known values of a column.
+
+    It returns None if there are none.
+    """
+    return lambda results: (
+        kind(reduce(values)) if len(values := results.get_known(column)) else None
+    )
 
 
 def _make_mean(column: str) -> Callable[[Results], float | None]:
@@ -169,7 +199,10 @@ def _make_count(column: str) -> Callable[[Results], float | None]:
 
 
 def _compute_percentile_s(percent: int, results: Results) -> float | None:
-    """A latency percentile of all requests, never interpolated towards a miss.  `Figures` removes it if it lies among the misses."""
+    """A latency percentile of all requests, never interpolated towards a miss.
+
+    `Figures` removes it if it lies among the misses.
+    """
     on_time_s = results.columns["latency_s"][results.columns["miss"] == 0]
     if not len(on_time_s):
         return None
@@ -190,7 +223,10 @@ def _make_percentile(percent: int, shown_in: tuple[Place, ...], meaning: str = "
 
 
 P50 = _make_percentile(
-    50, EVERYWHERE, "median latency; >SLO: that percentile is a late or failed request, and has no value in JSON and CSV"
+    50,
+    EVERYWHERE,
+    "median latency; >SLO: that percentile is a late or failed request, and has no value in JSON"
+    " and CSV",
 )
 P99 = _make_percentile(99, ("policies",))
 METRICS: tuple[Metric, ...] = (
@@ -198,7 +234,9 @@ METRICS: tuple[Metric, ...] = (
     Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_make_mean("cost"), shown_in=("policies",)),
     Metric(
         key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=find_worst_device_cost,
-        meaning="the highest mean cost of one device in an episode, as a mean over the episodes", shown_in=("policies",),
+        meaning=(
+"the highest mean cost of one device in an episode, as a mean over the episodes"
+), shown_in=("policies",),
     ),
     P50,
     _make_percentile(95, ("techniques",)),
@@ -214,11 +252,16 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
-        meaning="correct predictions per request; a failed request counts as wrong; without labels, the full model is the judge",
+        meaning=(
+"correct predictions per request; a failed request counts as wrong; without labels,"
+        " the full model is the judge"
+),
     ),
     Metric(
         key="replaced_fraction", column="replaced", name="replaced decisions", unit=PERCENT, compute=_make_mean("replaced"),
-        better="neither", meaning="requests whose decision broke a rule of the owner, and became the nearest allowed one",
+        better="neither", meaning=(
+"requests whose decision broke a rule of the owner, and became the nearest allowed one"
+),
         shown_in=("policies",),
     ),
     Metric(
@@ -236,19 +279,28 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="memory_used_bytes", column="memory", name="memory", unit=MB, compute=_make_reducer("memory_bytes", np.max, int),
-        meaning="peak resident sets of the tiers that computed, summed; the largest of all requests", shown_in=("techniques",),
+        meaning=(
+"peak resident sets of the tiers that computed, summed; the largest of all requests"
+), shown_in=("techniques",),
     ),
     Metric(
         key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_make_mean("leakage"),
-        meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
+        meaning=(
+"distance correlation of what left the device with the input: 0 nothing left, 1 the"
+        " input itself"
+),
     ),
     Metric(
         key="reused_fraction", column="reused", name="reused predictions", unit=PERCENT, compute=_make_mean("reused"),
-        better="neither", meaning="requests answered from a cache or by the frame filter", shown_in=("techniques",),
+        better="neither", meaning=(
+"requests answered from a cache or by the frame filter"
+), shown_in=("techniques",),
     ),
     Metric(
         key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_make_reducer("decision_s", np.median),
-        meaning="median time until the decision was there, as the device saw it", shown_in=("policies",),
+        meaning=(
+"median time until the decision was there, as the device saw it"
+), shown_in=("policies",),
     ),
     Metric(
         key="thinking_p50_s", name="computation of the decision", unit=US, compute=_make_reducer("thinking_s", np.median),
@@ -256,20 +308,31 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="fallbacks", column="fallbacks", name="fallbacks", compute=_make_count("fallback"),
-        better="neither", meaning="requests that the fallback decided because the policy did not, or not in time",
+        better="neither", meaning=(
+"requests that the fallback decided because the policy did not, or not in time"
+),
         shown_in=("policies",),
     ),
     Metric(
         key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),
         compute=_make_reducer("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
-        meaning="median error of the simulated latency for the same decisions", shown_in=("techniques",),
+        meaning=(
+"median error of the simulated latency for the same decisions"
+), shown_in=("techniques",),
     ),
 )  # fmt: skip
 
 
 def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:
-    """Compute the metrics that are fields of `kind`, by field name.  `results` must have at least one request."""
-    return {metric.key: metric.compute(results) for metric in METRICS if metric.key in kind.__struct_fields__}
+    """Compute the metrics that are fields of `kind`, by field name.
+
+    `results` must have at least one request.
+    """
+    return {
+        metric.key: metric.compute(results)
+        for metric in METRICS
+        if metric.key in kind.__struct_fields__
+    }
 
 
 def list_metrics(place: Place) -> list[Metric]:

@@ -1,6 +1,8 @@
-"""Records: a file with one line of JSON per request and policy, the source of all figures of a report.
+"""Records: a file with one line of JSON per request and policy, the source of all figures of a
+report.
 
-Whole lines are appended.  A killed process leaves at most one incomplete line, the last one.  Reading skips it with a warning.
+Whole lines are appended. A killed process leaves at most one incomplete line, the last one. Reading
+skips it with a warning.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     request_id: int
-    """The id of the request, unique among the requests of all devices in its episode (envs/workload.py)."""
+    """The id of the request, unique among the requests of all devices in its episode
+    (envs/workload.py).
+    """
     device: int = 0
     """Index of its device."""
     arrival_s: float
@@ -48,18 +52,29 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The edge that it was sent to; empty for none."""
     decided_by: DecidedBy = "nobody"
     is_replaced: bool = False
-    """Whether the policy's decision broke a rule of the owner, so that the nearest allowed one was carried out."""
+    """Whether the policy's decision broke a rule of the owner, so that the nearest allowed one was
+    carried out.
+    """
     decision_s: float | None = None
-    """Time until the device had the decision, communication included.  In the simulator, the policy's computing time."""
+    """Time until the device had the decision, communication included.
+
+    In the simulator, the policy's computing time.
+    """
     thinking_s: float | None = None
     """The policy's computing time; None if the device decided."""
     latency_s: float
     deadline_s: float
     breakdown: Breakdown = Breakdown()
     predicted_latency_s: float | None = None
-    """Prediction of the cost model when the policy decided.  None if the device decided, or if the response was reused."""
+    """Prediction of the cost model when the policy decided.
+
+    None if the device decided, or if the response was reused.
+    """
     simulated_latency_s: float | None = None
-    """Latency when the simulator replays the same decisions.  None if the request failed there or was not replayed."""
+    """Latency when the simulator replays the same decisions.
+
+    None if the request failed there or was not replayed.
+    """
     simulated_status: Status | None = None
     exit: int | None = None
     """The exit taken; lower than the decision's exit if the request left early."""
@@ -67,7 +82,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     confidence: float | None = None
     correct: bool | None = None
     energy_joules: float = 0.0
-    """The device's energy for the request.  It is modelled, not measured."""
+    """The device's energy for the request. It is modelled, not measured."""
     link_bytes: tuple[int, int] = (0, 0)
     down_bytes: tuple[int, int] = (0, 0)
     leakage: float = 0.0
@@ -83,9 +98,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     kept_awake: bool = False
     """Whether the CPUs of this machine were kept busy (runtime/host/keep_awake.py)."""
     host_steal: float | None = None
-    """Steal time during the episode, as a share of CPU time; None if the system does not report it."""
+    """Steal time during the episode, as a share of CPU time.
+
+    It is None if the system does not report it.
+    """
     attempts: int = 1
-    """How often the episode was run.  If it was repeated because of steal time, the records are from the attempt with less steal time."""
+    """How often the episode was run.
+
+    If it was repeated because of steal time, the records are from the attempt with less steal time.
+    """
 
     @property
     def key(self) -> tuple[int, int]:
@@ -119,12 +140,15 @@ class RecordWriter:
     """Appends records to a file and flushes each as a whole line."""
 
     def __init__(self, path: Path) -> None:
-        """Begin a new file.  Raises OSError."""
+        """Begin a new file. Raises OSError."""
         path.parent.mkdir(parents=True, exist_ok=True)
         self._file = path.open("wb")
 
     def write(self, records: Iterable[Record]) -> None:
-        """Append records.  Raises OSError, for example on a full disk; earlier records stay readable."""
+        """Append records.
+
+        Raises OSError, for example on a full disk; earlier records stay readable.
+        """
         for record in records:
             self._file.write(_ENCODER.encode(record) + b"\n")
             self._file.flush()
@@ -139,12 +163,17 @@ class RecordWriter:
 def read_records(path: Path) -> list[Record]:
     """All records of a file.
 
-    An incomplete last line is skipped with a warning.  Raises InvalidInput for any other invalid line.
+    An incomplete last line is skipped with a warning. Raises InvalidInput for any other invalid
+    line.
     """
     try:
         lines = path.read_bytes().splitlines(keepends=True)
     except OSError as exc:
-        raise InvalidInput(f"cannot read records {path}: {exc.strerror}; a run that ended before its first episode has none") from exc
+        raise InvalidInput(
+            f"cannot read records {path}: {exc.strerror}; a run that ended before its first episode"
+            " has none"
+        ) from exc
+
     records = []
     for number, line in enumerate(lines, start=1):
         try:
@@ -152,5 +181,7 @@ def read_records(path: Path) -> list[Record]:
         except (msgspec.MsgspecError, ValueError) as exc:
             if number < len(lines) or line.endswith(b"\n"):
                 raise InvalidInput(f"{path}:{number}: not a record: {exc}") from exc
-            logger.warning("%s:%d: skipped an incomplete last line; the writer was interrupted", path, number)
+            logger.warning(
+                "%s:%d: skipped an incomplete last line; the writer was interrupted", path, number
+            )
     return records

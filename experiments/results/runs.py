@@ -11,11 +11,13 @@ traces.json             of a simulated run: the requests that the report plots
 live/                   the run of the demo's live check
 scenario/                  of a site: the simulated run in its recorded scenario
 arrivals-*, link-*      of a site: the traces that scenario.toml names
-training/               the training of the learned policy, if it was trained in this run (agents/training/folder.py)
+training/               the training of the learned policy, if it was trained in this run
+                        (agents/training/folder.py)
 jobs.json               the training jobs of `drlctl fit`, in order
 rounds.jsonl, nodes/    of training jobs: one line per round, and the state of each node
 summary.json            all figures
-STUDY.json              the results of the studies `techniques`, `video` and `replay`, in place of summary.json
+STUDY.json              the results of the studies `techniques`, `video` and `replay`, in place of
+                        summary.json
 tables/                 the numbers as CSV, and the tables as LaTeX
 report.html, plots/     the report and its figures as PNG, PDF and SVG
 """
@@ -45,7 +47,17 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _LOCK_NAME = ".lock"
 JOBS_NAME = "jobs.json"
 """The file with the training jobs of a run."""
-_PACKAGES = ("drlctl", "numpy", "msgspec", "pyzmq", "onnxruntime", "gymnasium", "torch", "stable-baselines3", "matplotlib")
+_PACKAGES = (
+    "drlctl",
+    "numpy",
+    "msgspec",
+    "pyzmq",
+    "onnxruntime",
+    "gymnasium",
+    "torch",
+    "stable-baselines3",
+    "matplotlib",
+)
 
 
 class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,7 +77,9 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     reference: str | None = None
     """The policy with which the others are compared; None if that is the learned one."""
     best_heuristic: str | None = None
-    """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by the results of the run."""
+    """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by
+    the results of the run.
+    """
     nodes: tuple[str, ...] = ()
     """Sentences about the site whose policy is evaluated; empty without one."""
     is_unlabelled: bool = False
@@ -97,16 +111,20 @@ class RunFolder:
         self.plots = path / "plots"
 
     def load_info(self) -> RunInfo:
-        """Read run.json.  Raises InvalidInput if this is no run folder."""
-        return read_json(self.info, RunInfo, "a run's description", fix=f"{self.path} is not a run folder")
+        """Read run.json. Raises InvalidInput if this is no run folder."""
+        return read_json(
+            self.info, RunInfo, "a run's description", fix=f"{self.path} is not a run folder"
+        )
 
     def load_scenario(self) -> Scenario:
-        """Read scenario.toml.  Raises InvalidConfig."""
+        """Read scenario.toml. Raises InvalidConfig."""
         return read_scenario(self.scenario)
 
     def save_scenario(self, scenario: Scenario) -> None:
-        """Write scenario.toml.  Raises OSError."""
-        write_atomically(self.scenario, tomli_w.dumps(_drop_none(msgspec.to_builtins(scenario))).encode())
+        """Write scenario.toml. Raises OSError."""
+        write_atomically(
+            self.scenario, tomli_w.dumps(_drop_none(msgspec.to_builtins(scenario))).encode()
+        )
 
 
 def create_run(
@@ -121,10 +139,13 @@ def create_run(
     now: datetime | None = None,
     nodes: Sequence[str] = (),
 ) -> RunFolder:
-    """Create a run folder below `root` with run.json and scenario.toml.  `scenario` is the evaluated one, or only a name.
+    """Create a run folder below `root` with run.json and scenario.toml.
 
-    The default command is that of this process.  The default name has the scenario and the time.  Raises InvalidInput for a name that
-    exists or is not allowed, and for seeds that are missing or repeated; OSError if the folder cannot be written.
+    `scenario` is the evaluated one, or only a name.
+
+    The default command is that of this process. The default name has the scenario and the time.
+    Raises InvalidInput for a name that exists or is not allowed, and for seeds that are missing or
+    repeated; OSError if the folder cannot be written.
     """
     if not seeds or len(set(seeds)) != len(seeds):
         raise InvalidInput(f"a run needs at least one seed and no seed twice, got {list(seeds)}")
@@ -133,7 +154,9 @@ def create_run(
     folder = _claim(root, name, f"{_sanitise_name(subject)}-{now:%Y%m%d-%H%M%S}")
     info = RunInfo(
         name=folder.path.name,
-        command=shlex.join(command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]),
+        command=shlex.join(
+            command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]
+        ),
         seed=seeds[0],
         seeds=tuple(seeds),
         created_at=now.isoformat(timespec="seconds"),
@@ -150,7 +173,7 @@ def create_run(
 
 
 def open_run(path: Path) -> RunFolder:
-    """Open an existing run folder.  Raises InvalidInput if it is none."""
+    """Open an existing run folder. Raises InvalidInput if it is none."""
     folder = RunFolder(path)
     folder.load_info()
     return folder
@@ -158,7 +181,9 @@ def open_run(path: Path) -> RunFolder:
 
 @contextlib.contextmanager
 def lock_run(folder: RunFolder) -> Iterator[None]:
-    """Lock the run's folder against other processes during the `with` block.  The lock ends with the process at the latest.
+    """Lock the run's folder against other processes during the `with` block.
+
+    The lock ends with the process at the latest.
 
     Raises InvalidInput if another process has locked it, OSError if the folder cannot be written.
     """
@@ -166,7 +191,9 @@ def lock_run(folder: RunFolder) -> Iterator[None]:
         try:
             stack.enter_context(hold_lock(folder.path / _LOCK_NAME, wait=False))
         except BlockingIOError:
-            raise InvalidInput(f"another process uses {folder.path}: wait for its end, or stop it") from None
+            raise InvalidInput(
+                f"another process uses {folder.path}: wait for its end, or stop it"
+            ) from None
         yield
 
 
@@ -182,7 +209,11 @@ def collect_versions() -> dict[str, str]:
 def _claim(root: Path, name: str | None, automatic: str) -> RunFolder:
     """Create the folder; its creation fails if another process was faster."""
     if name is not None and not _NAME.fullmatch(name):
-        raise InvalidInput(f"a run's name has letters, digits, '.', '_' and '-' and starts with a letter or digit, got {name!r}")
+        raise InvalidInput(
+            "a run's name has letters, digits, '.', '_' and '-' and starts with a letter or digit,"
+            f" got {name!r}"
+        )
+
     root.mkdir(parents=True, exist_ok=True)
     for number in range(1, 1000):
         path = root / (name or (automatic if number == 1 else f"{automatic}-{number}"))

@@ -21,12 +21,21 @@ POLL_S = 0.02
 
 @contextlib.contextmanager
 def open_device_session(topology: Topology, model_dirs: Iterable[Path]) -> Iterator[Session]:
-    """Start the nodes, and connect to the device once it has status reports of all tiers.  Raises SystemFailure."""
-    with launch_nodes(topology, *model_dirs) as nodes, Context() as context, Session(context, nodes.device_address) as session:
+    """Start the nodes, and connect to the device once it has status reports of all tiers.
+
+    Raises SystemFailure.
+    """
+    with (
+        launch_nodes(topology, *model_dirs) as nodes,
+        Context() as context,
+        Session(context, nodes.device_address) as session,
+    ):
         until_s = time.perf_counter() + READY_S
         while len(session.status().telemetry) < len(TIERS):
             nodes.check()
             if time.perf_counter() > until_s:
-                raise SystemFailure(f"the device had no status reports of edge and cloud within {READY_S:g} s")
+                raise SystemFailure(
+                    f"the device had no status reports of edge and cloud within {READY_S:g} s"
+                )
             session.receive(POLL_S)
         yield session

@@ -1,9 +1,11 @@
 """Evaluation of several policies on the same seeds, in turns.
 
-A seed determines the arrivals, the images and the links.  The speed of the host drifts, so all policies run on one seed before the
-next begins, and each seed begins with another policy.  Live episodes with much steal time are repeated, whatever their results.
+A seed determines the arrivals, the images and the links. The speed of the host drifts, so all
+policies run on one seed before the next begins, and each seed begins with another policy. Live
+episodes with much steal time are repeated, whatever their results.
 
-`evaluate` makes a `Turn` for each policy and seed.  `run_turns` runs them, each on its `EpisodeRunner`, which owns the system.
+`evaluate` makes a `Turn` for each policy and seed. `run_turns` runs them, each on its
+`EpisodeRunner`, which owns the system.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def adapt_for_evaluation(scenario: Scenario) -> Scenario:
-    """Set the scenario's episode length to `evaluation.num_requests`.  An evaluation and its systems must use the result."""
+    """Set the scenario's episode length to `evaluation.num_requests`.
+
+    An evaluation and its systems must use the result.
+    """
     workload = replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
     return replace(scenario, workload=workload)
 
@@ -54,7 +59,8 @@ def adapt_for_evaluation(scenario: Scenario) -> Scenario:
 def schedule(names: Sequence[str], seeds: Sequence[int]) -> list[tuple[str, int]]:
     """Turns in order: (policy, seed).
 
-    All policies run on the first seed, then on the next one.  The policy that begins changes from round to round.
+    All policies run on the first seed, then on the next one. The policy that begins changes from
+    round to round.
     """
     turns = []
     for index, seed in enumerate(seeds):
@@ -64,7 +70,10 @@ def schedule(names: Sequence[str], seeds: Sequence[int]) -> list[tuple[str, int]
 
 
 class EpisodeRunner:
-    """A scenario and its system, which is started again after a failed episode.  The end of the `with` block closes it."""
+    """A scenario and its system, which is started again after a failed episode.
+
+    The end of the `with` block closes it.
+    """
 
     def __init__(
         self,
@@ -77,7 +86,7 @@ class EpisodeRunner:
         fallback: Policy | None = None,
         rules: OwnerRules | None = None,
     ) -> None:
-        """`scenario` comes from `adapt_for_evaluation`.  Raises what `make_system` raises."""
+        """`scenario` comes from `adapt_for_evaluation`. Raises what `make_system` raises."""
         self.system_kind = system_kind
         self._num_requests = scenario.num_requests
         self._annotator = Annotator(run, scenario, system_kind, sources or RecordSources())
@@ -87,10 +96,12 @@ class EpisodeRunner:
         self._system: System | None = make_system()
         self._start_error: Exception | None = None
 
-    def run(self, turn: Turn, progress: Progress, *, awake: bool, note: str = "") -> list[Record] | str:
-        """Run the episode of a turn.  Returns its records, or the error message if it failed.
+    def run(
+        self, turn: Turn, progress: Progress, *, awake: bool, note: str = ""
+    ) -> list[Record] | str:
+        """Run the episode of a turn. Returns its records, or the error message if it failed.
 
-        `awake`: whether the processors are being kept busy.  It is only noted in the records.
+        `awake`: whether the processors are being kept busy. It is only noted in the records.
         """
         text = f"{self.system_kind}: {turn.name}, seed {turn.seed}{note}"
         progress(text, 0.0)
@@ -106,15 +117,26 @@ class EpisodeRunner:
                 count=lambda num_ended: progress(text, num_ended / self._num_requests),
             )
             records = self._annotator.make_records(episode)
-        except Exception as exc:  # systems and policies may raise anything; the other episodes go on
-            logger.warning("%s, seed %d: episode failed: %s", turn.name, turn.seed, exc, exc_info=not isinstance(exc, DrlctlError))
+        # Systems and policies may raise anything; the other episodes go on.
+        except Exception as exc:
+            logger.warning(
+                "%s, seed %d: episode failed: %s",
+                turn.name,
+                turn.seed,
+                exc,
+                exc_info=not isinstance(exc, DrlctlError),
+            )
             self._discard()
             return f"{type(exc).__name__}: {exc}"
+
         steal = meter.fraction() if self.system_kind == "live" else None
-        return [replace(record, policy=turn.name, host_steal=steal, kept_awake=awake) for record in records]
+        return [
+            replace(record, policy=turn.name, host_steal=steal, kept_awake=awake)
+            for record in records
+        ]
 
     def _discard(self) -> None:
-        """Close the running system, if there is one.  An error in closing it is logged."""
+        """Close the running system, if there is one. An error in closing it is logged."""
         system = self._system
         self._system = None
         try:
@@ -124,7 +146,10 @@ class EpisodeRunner:
             logger.warning("a failed system could not be closed", exc_info=True)
 
     def _ensure_system(self) -> System:
-        """The running system, or a new one after `_discard`.  If a start fails, all later calls raise the same error."""
+        """The running system, or a new one after `_discard`.
+
+        If a start fails, all later calls raise the same error.
+        """
         if self._start_error is not None:
             raise self._start_error
         if self._system is None:
@@ -167,16 +192,35 @@ def evaluate(
     writer: RecordWriter | None = None,
     progress: Progress = ignore_progress,
 ) -> Evaluation:
-    """Run `scenario`, which comes from `adapt_for_evaluation`, once per policy and seed, as `run_turns` does.
+    """Run `scenario`, which comes from `adapt_for_evaluation`, once per policy and seed, as
+    `run_turns` does.
 
-    The scenario's evaluation section limits the repeated episodes, and decides whether the processors are kept awake.
+    The scenario's evaluation section limits the repeated episodes, and decides whether the
+    processors are kept awake.
     Raises what the first call of `make_system` raises, and the writer's OSError.
     """
-    runner = EpisodeRunner(scenario, make_system, run=run, system_kind=system_kind, sources=sources, fallback=fallback, rules=rules)
+    runner = EpisodeRunner(
+        scenario,
+        make_system,
+        run=run,
+        system_kind=system_kind,
+        sources=sources,
+        fallback=fallback,
+        rules=rules,
+    )
     with runner:
-        turns = [Turn(runner, name, policies[name], seed) for name, seed in schedule(list(policies), list(seeds))]
+        turns = [
+            Turn(runner, name, policies[name], seed)
+            for name, seed in schedule(list(policies), list(seeds))
+        ]
         config = scenario.evaluation
-        return run_turns(turns, max_repeats=config.max_repeats, keep_awake=config.keep_awake, writer=writer, progress=progress)
+        return run_turns(
+            turns,
+            max_repeats=config.max_repeats,
+            keep_awake=config.keep_awake,
+            writer=writer,
+            progress=progress,
+        )
 
 
 def run_turns(
@@ -187,15 +231,18 @@ def run_turns(
     writer: RecordWriter | None = None,
     progress: Progress = ignore_progress,
 ) -> Evaluation:
-    """Run episodes one after another, on one runner or several, and write the records of each at its end.
+    """Run episodes one after another, on one runner or several, and write the records of each at
+    its end.
 
     `keep_awake`: keep the processors busy during live episodes, as for `keep_host_awake`.
 
-    At most `max_repeats` live episodes with steal time are repeated at the end, those with the most of it first.  The attempt with less
-    steal time counts, whatever its results.  The records of such an episode are written after its second attempt.
+    At most `max_repeats` live episodes with steal time are repeated at the end, those with the most
+    of it first. The attempt with less steal time counts, whatever its results. The records of such
+    an episode are written after its second attempt.
 
-    After a failed episode, the runner's system is closed and the next episode starts a new one, because its state is unknown.  If no
-    system can be started, all other episodes of that runner fail too.  Raises the writer's OSError.
+    After a failed episode, the runner's system is closed and the next episode starts a new one,
+    because its state is unknown. If no system can be started, all other episodes of that runner
+    fail too. Raises the writer's OSError.
     """
     records: list[Record] = []
     failures: list[EpisodeFailure] = []
@@ -206,7 +253,9 @@ def run_turns(
         if writer is not None:
             writer.write(found)
 
-    with keep_host_awake(keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False) as awake:
+    with keep_host_awake(
+        keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False
+    ) as awake:
         try:
             for turn, part in divide_progress(progress, turns):
                 first = turn.runner.run(turn, part, awake=awake)
@@ -218,9 +267,15 @@ def run_turns(
                     keep(first)
             disturbed.sort(key=lambda pair: _get_steal(pair[1]))
             for _ in range(min(max_repeats, len(disturbed))):
-                # The episode stays in the list during its repeat, so that `finally` keeps its first attempt after an interrupt.
+                # The episode stays in the list during its repeat, so that `finally` keeps its first
+                # attempt after an interrupt.
                 turn, first = disturbed[-1]
-                again = turn.runner.run(turn, scale_progress(progress, 1.0, 1.0), awake=awake, note=", repeated because of steal time")
+                again = turn.runner.run(
+                    turn,
+                    scale_progress(progress, 1.0, 1.0),
+                    awake=awake,
+                    note=", repeated because of steal time",
+                )
                 disturbed.pop()
                 keep(first if isinstance(again, str) else _choose_less_disturbed(first, again))
         finally:

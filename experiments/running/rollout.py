@@ -1,8 +1,10 @@
 """The episode loop: one policy decides for the requests of a live or simulated system.
 
-`run_episode` resets the system.  Then the policy decides for each observation, and the system executes that decision, until no request
-is left.  The loop takes no decisions if the device's released policy does (`OnDevice`), or if another machine runs the whole episode
-(`DistantSystem`).  `run_on_all_devices` does the same for several devices.  make_records.py turns the `PlayedEpisode` into records.
+`run_episode` resets the system. Then the policy decides for each observation, and the system
+executes that decision, until no request is left. The loop takes no decisions if the device's
+released policy does (`OnDevice`), or if another machine runs the whole episode (`DistantSystem`).
+`run_on_all_devices` does the same for several devices. make_records.py turns the `PlayedEpisode`
+into records.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ from drlctl.runtime.messages import Decision, Observation, Outcome, TauSpec
 
 
 class OnDevice(msgspec.Struct, frozen=True, kw_only=True):
-    """A placeholder for the policy that is released to the device.  The device then decides itself, as it does for applications."""
+    """A placeholder for the policy that is released to the device.
+
+    The device then decides itself, as it does for applications.
+    """
 
     name: str
 
@@ -37,8 +42,11 @@ class OnDevice(msgspec.Struct, frozen=True, kw_only=True):
 class ServingSystem(Protocol):
     """A system whose device can have a released policy."""
 
-    def play(self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
-        """Run a whole episode in which the device's released policy decides, and return all outcomes.
+    def play(
+        self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None
+    ) -> SystemStep:
+        """Run a whole episode in which the device's released policy decides, and return all
+        outcomes.
 
         `tau`: the rule for the number of local steps per round of the training job.
         """
@@ -93,10 +101,15 @@ class DistantSystem(Protocol):
     """A System on another machine, where a policy decides without a round trip over the network."""
 
     def load(self, seed: int) -> None:
-        """Send the requests of an episode to the other machine, so that the episode can begin at once."""
+        """Send the requests of an episode to the other machine, so that the episode can begin at
+        once.
+        """
 
     def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
-        """Run an episode on the other machine.  None if the policy cannot be built there; it must then decide in this process."""
+        """Run an episode on the other machine.
+
+        None if the policy cannot be built there; it must then decide in this process.
+        """
 
 
 def run_episode(
@@ -110,12 +123,16 @@ def run_episode(
     count: Callable[[int], None] | None = None,
     device: int = 0,
 ) -> PlayedEpisode:
-    """Run one episode.  `device`: the index of the system's device, so that policies on several draw different random numbers.
+    """Run one episode.
 
-    `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
-    `rules` replace forbidden decisions.  Only measurements of given decisions may go without them.
-    Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, and what
-    system and policy raise.
+    `device`: the index of the system's device, so that policies on several draw different random
+    numbers.
+
+    `fallback` decides when `policy` raises NoDecision. `count` is called after each step with the
+    number of requests that have ended. `rules` replace forbidden decisions. Only measurements of
+    given decisions may go without them.
+    Raises SystemFailure if a request ended twice or the number of ended requests is not
+    `num_requests`, and what system and policy raise.
     """
     if isinstance(system, DistantSystem) and (played := system.delegate(policy, seed)) is not None:
         return played
@@ -125,6 +142,7 @@ def run_episode(
     for own in (decider, rule, fallback):
         if own is not None and not isinstance(own, OnDevice):
             own.reset(derive_device_seed(seed, device))
+
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
     step = _reset(system, decider, seed, tau, count)
@@ -137,17 +155,30 @@ def run_episode(
             count(len(outcomes))
         if step.observation is None or isinstance(decider, OnDevice):
             break
+
         choice = _choose(decider, fallback, step.observation)
         if rules is not None:
             choice = _enforce(choice, rules)
         if rule is not None:
             choice = _add_tau(choice, rule)
+
         choices[choice.observation.request_id] = choice
         step = system.execute(choice.decision)
+
     if num_requests is not None and len(outcomes) != num_requests:
-        raise SystemFailure(f"{policy.name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}")
+        raise SystemFailure(
+            f"{policy.name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}"
+        )
+
     report = system.job_report() if isinstance(system, TrainingSystem) else None
-    return PlayedEpisode(policy=policy.name, seed=seed, outcomes=tuple(outcomes.values()), choices=choices, tau=tau, job=report)
+    return PlayedEpisode(
+        policy=policy.name,
+        seed=seed,
+        outcomes=tuple(outcomes.values()),
+        choices=choices,
+        tau=tau,
+        job=report,
+    )
 
 
 def run_on_all_devices(
@@ -162,14 +193,24 @@ def run_on_all_devices(
 ) -> PlayedEpisode:
     """Run one episode with `num_requests` on all devices together, each with a copy of the policy.
 
-    A simulator has all devices.  Live ones are systems of their own (SharedSystem), and each runs in a thread.
-    Returns and raises as `run_episode`, with the request ids of envs/workload.py.  An error is raised after all devices have ended.
+    A simulator has all devices. Live ones are systems of their own (SharedSystem), and each runs in
+    a thread.
+    Returns and raises as `run_episode`, with the request ids of envs/workload.py. An error is
+    raised after all devices have ended.
     """
     if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
         policy = _copy_for_each_device(policy, system.scenario)
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
     if len(devices) == 1:
-        return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, rules=rules, count=count)
+        return run_episode(
+            system,
+            policy,
+            seed,
+            num_requests=num_requests,
+            fallback=fallback,
+            rules=rules,
+            count=count,
+        )
     for device in devices:
         if isinstance(device, DistantSystem):
             device.load(seed)
@@ -179,22 +220,40 @@ def run_on_all_devices(
     def run_one(index: int) -> PlayedEpisode:
         own, own_fallback, own_rules = copies[index]
         # Only the first device reports progress, and it stands for all.
-        count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
+        count_all = (
+            (lambda num: count(num * len(devices))) if count is not None and not index else None
+        )
         return run_episode(
-            devices[index], own, seed, num_requests=num_each, fallback=own_fallback, rules=own_rules, count=count_all, device=index
+            devices[index],
+            own,
+            seed,
+            num_requests=num_each,
+            fallback=own_fallback,
+            rules=own_rules,
+            count=count_all,
+            device=index,
         )
 
     with ThreadPoolExecutor(len(devices)) as pool:
         parts = list(pool.map(run_one, range(len(devices))))
     outcomes = [
-        replace(outcome, request_id=index * num_each + outcome.request_id) for index, part in enumerate(parts) for outcome in part.outcomes
+        replace(outcome, request_id=index * num_each + outcome.request_id)
+        for index, part in enumerate(parts)
+        for outcome in part.outcomes
     ]
-    choices = {index * num_each + number: choice for index, part in enumerate(parts) for number, choice in part.choices.items()}
+    choices = {
+        index * num_each + number: choice
+        for index, part in enumerate(parts)
+        for number, choice in part.choices.items()
+    }
     return replace(parts[0], outcomes=tuple(outcomes), choices=choices)
 
 
 class _CopyForEachDevice:
-    """A stateful policy with one copy per device.  Each copy sees only the requests of its own device."""
+    """A stateful policy with one copy per device.
+
+    Each copy sees only the requests of its own device.
+    """
 
     def __init__(self, policy: Policy, scenario: Scenario) -> None:
         self.name = policy.name
@@ -214,7 +273,10 @@ class _CopyForEachDevice:
 
 
 def _copy_for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
-    """Give each device its own copy of a stateful policy.  Batched policies have no state, so all devices share them."""
+    """Give each device its own copy of a stateful policy.
+
+    Batched policies have no state, so all devices share them.
+    """
     if isinstance(policy, OnDevice | WithTau) or is_batched(policy):
         return policy
     return _CopyForEachDevice(policy, scenario)
@@ -225,15 +287,26 @@ def is_batched(policy: Policy | OnDevice) -> bool:
     return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
 
 
-def _reset(system: System, policy: Policy | OnDevice, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
+def _reset(
+    system: System,
+    policy: Policy | OnDevice,
+    seed: int,
+    tau: TauSpec | None,
+    count: Callable[[int], None] | None,
+) -> SystemStep:
     if isinstance(policy, OnDevice):
         if not isinstance(system, ServingSystem):
-            raise InvalidInput(f"{type(system).__name__} has no released policy; run {policy.name} in this process")
+            raise InvalidInput(
+                f"{type(system).__name__} has no released policy; run {policy.name} in this process"
+            )
         return system.play(seed, tau, count)
     if tau is None:
         return system.reset(seed)
     if not isinstance(system, TrainingSystem):
-        raise InvalidInput(f"{type(system).__name__} has no training job and no tau; run {policy.name} without a rule for tau")
+        raise InvalidInput(
+            f"{type(system).__name__} has no training job and no tau; run {policy.name} without a"
+            " rule for tau"
+        )
     return system.reset(seed, tau=tau)
 
 
@@ -267,5 +340,8 @@ def _choose(policy: Policy, fallback: Policy | None, observation: Observation) -
             raise
         decision = fallback.decide(observation)
         stood_in = True
+
     decision_s = time.perf_counter() - started_s
-    return TimedDecision(observation=observation, decision=decision, decision_s=decision_s, fallback=stood_in)
+    return TimedDecision(
+        observation=observation, decision=decision, decision_s=decision_s, fallback=stood_in
+    )

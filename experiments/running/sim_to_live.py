@@ -1,7 +1,8 @@
 """Simulator-to-live error: the difference between simulated and live results of the same requests.
 
-*Same decisions*: the simulator replays each live decision, and latencies are compared request by request.
-*Same policies*: each policy also decides in the simulator, on the same seeds, and mean costs and their order are compared.
+*Same decisions*: the simulator replays each live decision, and latencies are compared request by
+request. *Same policies*: each policy also decides in the simulator, on the same seeds, and mean
+costs and their order are compared.
 """
 
 from __future__ import annotations
@@ -26,17 +27,25 @@ logger = logging.getLogger(__name__)
 class Replayer(Protocol):
     """A simulator that replays given decisions."""
 
-    def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> Sequence[Outcome]:
-        """Outcomes of the episode `seed` with decision `decisions[i]` for request `i`; `tau`: the rule of the training job, if any."""
+    def replay(
+        self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None
+    ) -> Sequence[Outcome]:
+        """Outcomes of the episode `seed` with decision `decisions[i]` for request `i`; `tau`: the
+        rule of the training job, if any.
+        """
 
 
 class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
     """Errors of the simulator, in percent of the live value."""
 
     latency_median_abs_pct_error: float | None
-    """Median absolute latency error over the requests of all policies that were answered both live and in the replay; None if none were."""
+    """Median absolute latency error over the requests of all policies that were answered both live
+    and in the replay.
+
+    It is None if none were.
+    """
     latency_median_pct_error: float | None
-    """Median signed latency error, simulator minus live.  Above 0, the simulator is too slow."""
+    """Median signed latency error, simulator minus live. Above 0, the simulator is too slow."""
     latency_median_abs_pct_error_by_policy: dict[str, float | None]
     num_compared: int
     """Number of requests that were answered both live and in the simulator."""
@@ -58,39 +67,75 @@ def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outc
 
     Empty, with a warning, if the simulator cannot replay them.
     """
-    decisions = {one.request_id: one.first_decision or one.decision for one in episode.outcomes if one.decision is not None}
+    decisions = {
+        one.request_id: one.first_decision or one.decision
+        for one in episode.outcomes
+        if one.decision is not None
+    }
     try:
-        return {outcome.request_id: outcome for outcome in replayer.replay(episode.seed, decisions, episode.tau)}
+        return {
+            outcome.request_id: outcome
+            for outcome in replayer.replay(episode.seed, decisions, episode.tau)
+        }
     except DrlctlError as exc:
-        logger.warning("%s, seed %d: not replayed in the simulator: %s", episode.policy, episode.seed, exc)
+        logger.warning(
+            "%s, seed %d: not replayed in the simulator: %s", episode.policy, episode.seed, exc
+        )
         return {}
 
 
-def compare_sim_to_live(live: Sequence[Record], simulated: Mapping[str, Results]) -> SimToLive | None:
-    """Compare live records, which include replays, with the results of the same policies in a simulator; None without either."""
-    replayed = [record.simulated_status == record.status for record in live if record.simulated_status is not None]
+def compare_sim_to_live(
+    live: Sequence[Record], simulated: Mapping[str, Results]
+) -> SimToLive | None:
+    """Compare live records, which include replays, with the results of the same policies in a
+    simulator.
+
+    The result is None without either.
+    """
+    replayed = [
+        record.simulated_status == record.status
+        for record in live
+        if record.simulated_status is not None
+    ]
     if not replayed and not simulated:
         return None
+
     arms = tabulate_arms(live)
     errors = {name: arm.get_known("simulator_error_percent") for name, arm in arms.items()}
     everything = np.concatenate([*errors.values(), np.empty(0)])
     pairs = {name: pair_arms(arms[name], arm) for name, arm in simulated.items() if name in arms}
-    live_cost = {name: cost for name, (arm, _) in pairs.items() if (cost := arm.mean("cost")) is not None}
-    simulated_cost = {name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None}
+    live_cost = {
+        name: cost for name, (arm, _) in pairs.items() if (cost := arm.mean("cost")) is not None
+    }
+    simulated_cost = {
+        name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None
+    }
     names = list(live_cost)
-    spearman, kendall = correlate_ranks([*live_cost.values()], [*simulated_cost.values()]) or (None, None)
+    spearman, kendall = correlate_ranks([*live_cost.values()], [*simulated_cost.values()]) or (
+        None,
+        None,
+    )
     return SimToLive(
         latency_median_abs_pct_error=_median(np.abs(everything)),
         latency_median_pct_error=_median(everything),
-        latency_median_abs_pct_error_by_policy={policy: _median(np.abs(values)) for policy, values in errors.items()},
+        latency_median_abs_pct_error_by_policy={
+            policy: _median(np.abs(values)) for policy, values in errors.items()
+        },
         num_compared=len(everything),
         status_agreement=float(np.mean(replayed)) if replayed else None,
-        cost_pct_error_by_policy={name: 100 * (simulated_cost[name] / live_cost[name] - 1) for name in names if live_cost[name] > 0},
+        cost_pct_error_by_policy={
+            name: 100 * (simulated_cost[name] / live_cost[name] - 1)
+            for name in names
+            if live_cost[name] > 0
+        },
         cost_live=live_cost,
         cost_simulated=simulated_cost,
         rank_spearman=spearman,
         rank_kendall=kendall,
-        same_winner=min(names, key=live_cost.__getitem__) == min(names, key=simulated_cost.__getitem__) if names else None,
+        same_winner=min(names, key=live_cost.__getitem__)
+        == min(names, key=simulated_cost.__getitem__)
+        if names
+        else None,
     )
 
 

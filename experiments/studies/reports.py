@@ -24,9 +24,11 @@ WHAT = "the results of a study"
 
 
 def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Report]:
-    """Write tables/ of a run, and with `html` also report.html and plots/.  Returns (the value that `--json` prints, the report).
+    """Write tables/ of a run, and with `html` also report.html and plots/.  Returns (the value that
+    `--json` prints, the report).
 
-    Raises InvalidInput for missing or corrupt files, OSError, and MissingExtra for `html` without matplotlib.
+    Raises InvalidInput for missing or corrupt files, OSError, and MissingExtra for `html` without
+    matplotlib.
     """
     value, report = _read_report(folder, html)
     write_tables(report, folder.tables)
@@ -38,7 +40,9 @@ def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Repor
 def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / EFFECTS_NAME).exists():
         effects = read_json(path, tuple[Effect, ...], WHAT)
-        return effects, make_technique_report(effects, folder.load_scenario(), is_unlabelled=folder.load_info().is_unlabelled)
+        return effects, make_technique_report(
+            effects, folder.load_scenario(), is_unlabelled=folder.load_info().is_unlabelled
+        )
     if (path := folder.path / VIDEO_NAME).exists():
         video = read_json(path, VideoRun, WHAT)
         return video, make_video_report(video)
@@ -47,7 +51,8 @@ def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
         return summaries, make_sweep_report(key, summaries)
     if (folder.path / "replay.json").exists():
         raise InvalidInput(
-            f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.policies.replay {folder.path}` shows it"
+            "this run is the replay of a paper; in a clone of drlctl, `python -m"
+            f" benchmarks.policies.replay {folder.path}` shows it"
         )
     if (folder.path / JOBS_NAME).exists():
         jobs, rounds = read_fit_run(folder)
@@ -55,5 +60,6 @@ def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if folder.summary.exists() and "levels" in read_json(folder.summary, dict[str, Any], WHAT):
         levels = read_json(folder.summary, LevelsRun, WHAT)
         return levels, make_level_report(levels)
+
     summary = summarise_run(folder)
     return summary, make_run_report(folder, summary, with_plots=html)

@@ -1,4 +1,6 @@
-"""The labelled examples of a model, and the results of its exits on them, in one file next to the manifest."""
+"""The labelled examples of a model, and the results of its exits on them, in one file next to the
+manifest.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +27,19 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
     """One split of the data: inputs and labels."""
 
     images: np.ndarray | ImageFiles
-    """[N, 1, ...] with the dtype of the model's input; images are uint8 [N, 1, C, H, W]. images[i] is the input of one request.
+    """[N, 1, ...] with the dtype of the model's input; images are uint8 [N, 1, C, H, W]. images[i]
+    is the input of one request.
 
-    Images that came as files are kept as files, and decoded when they are read."""
+    Images that came as files are kept as files, and decoded when they are read.
+    """
     labels: np.ndarray
-    """int64 [N], indices of the manifest's classes; -1 without data. In training also [N, ...], one for each position.
+    """int64 [N], indices of the manifest's classes; -1 without data.
 
-    For other predictions than classes: the expected ones in their compact form (runtime/inference/quality.py), [N, ...]."""
+    In training also [N, ...], one for each position.
+
+    For other predictions than classes: the expected ones in their compact form
+    (runtime/inference/quality.py), [N, ...].
+    """
     further: tuple[np.ndarray, ...] = ()
     """The further inputs of a model with several, each like `images`."""
 
@@ -47,7 +55,11 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
 
     def select_rows(self, index: np.ndarray | slice) -> Examples:
         """Some of the examples."""
-        return Examples(images=self.images[index], labels=self.labels[index], further=tuple(each[index] for each in self.further))
+        return Examples(
+            images=self.images[index],
+            labels=self.labels[index],
+            further=tuple(each[index] for each in self.further),
+        )
 
     def inputs(self, index: int) -> list[np.ndarray]:
         """All inputs of one request, as the network needs them."""
@@ -58,7 +70,9 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         return [self.inputs(index) for index in range(len(self.labels))]
 
     def get_sent_inputs(self, index: int) -> list[np.ndarray]:
-        """All inputs of one request, as a client sends them: an image file is a tensor uint8 [number of bytes]."""
+        """All inputs of one request, as a client sends them: an image file is a tensor uint8
+        [number of bytes].
+        """
         if isinstance(self.images, ImageFiles):
             return [np.frombuffer(self.images.files[index], np.uint8)]
         return self.inputs(index)
@@ -76,13 +90,21 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
     correct: np.ndarray
     """uint8 [num_exits, N]: 1 where the exit is right."""
     entropies: np.ndarray
-    """float64 [num_exits, N]: normalised entropy of the logits (runtime/inference/early_exit.py)."""
+    """float64 [num_exits, N]: normalised entropy of the logits (runtime/inference/early_exit.py).
+    """
     checks: np.ndarray | None = None
-    """float32 [num_exits, N]: a classifier's comparisons with the full model (runtime/inference/calibration.py); None if not stored."""
+    """float32 [num_exits, N]: a classifier's comparisons with the full model
+    (runtime/inference/calibration.py).
+
+    It is None if not stored.
+    """
 
 
 def load_examples(directory: Path, split: str) -> Examples:
-    """A split, "validation" or "test". Raises UnknownModel if it is missing or the file is corrupt."""
+    """A split, "validation" or "test".
+
+    Raises UnknownModel if it is missing or the file is corrupt.
+    """
     with _open_examples(directory) as arrays:
         images = arrays[f"{split}_images"]
         labels = arrays[f"{split}_labels"]
@@ -90,13 +112,18 @@ def load_examples(directory: Path, split: str) -> Examples:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
             channels, height, width = arrays[f"{split}_frame"].tolist()[:3]
             spec = msgspec.json.decode(arrays[f"{split}_preprocessing"].tobytes(), type=ImageSpec)
-            return Examples(images=ImageFiles(files, channels, Frame(height, width, spec)), labels=labels)
+            return Examples(
+                images=ImageFiles(files, channels, Frame(height, width, spec)), labels=labels
+            )
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)
 
 
 def has_labels(directory: Path, split: str) -> bool:
-    """`Examples.has_labels` of a split, without loading its inputs. Raises UnknownModel like `load_examples`."""
+    """`Examples.has_labels` of a split, without loading its inputs.
+
+    Raises UnknownModel like `load_examples`.
+    """
     with _open_examples(directory) as arrays:
         return _are_known(arrays[f"{split}_labels"])
 
@@ -110,10 +137,16 @@ def load_exit_results(directory: Path, split: str, variant: str) -> ExitResults:
     """The results of the variant's exits on a split. Raises UnknownModel like `load_examples`."""
     with _open_examples(directory) as arrays:
         key = f"{split}_{variant}"
-        return ExitResults(correct=arrays[f"correct_{key}"], entropies=arrays[f"entropies_{key}"], checks=arrays.get(f"checks_{key}"))
+        return ExitResults(
+            correct=arrays[f"correct_{key}"],
+            entropies=arrays[f"entropies_{key}"],
+            checks=arrays.get(f"checks_{key}"),
+        )
 
 
-def save_examples(directory: Path, examples: dict[str, Examples], results: dict[str, dict[str, ExitResults]]) -> None:
+def save_examples(
+    directory: Path, examples: dict[str, Examples], results: dict[str, dict[str, ExitResults]]
+) -> None:
     """Write splits, and the results of each variant's exits on them."""
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
@@ -123,9 +156,12 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
             arrays[f"{split}_file_ends"] = np.cumsum([len(file) for file in files])
             arrays[f"{split}_frame"] = np.array([part.images.channels, frame.height, frame.width])
-            arrays[f"{split}_preprocessing"] = np.frombuffer(msgspec.json.encode(frame.spec), np.uint8)
+            arrays[f"{split}_preprocessing"] = np.frombuffer(
+                msgspec.json.encode(frame.spec), np.uint8
+            )
         else:
             arrays[f"{split}_images"] = part.images
+
         arrays[f"{split}_labels"] = part.labels
         arrays |= {f"{split}_further_{number}": each for number, each in enumerate(part.further)}
         for variant, of_variant in results[split].items():
@@ -133,12 +169,13 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
             arrays[f"entropies_{split}_{variant}"] = of_variant.entropies
             if of_variant.checks is not None:
                 arrays[f"checks_{split}_{variant}"] = of_variant.checks
+
     with (directory / EXAMPLES_NAME).open("wb") as file:
         np.savez_compressed(file, allow_pickle=False, **arrays)
 
 
 def draw_examples(specs: Iterable[TensorSpec], num: int, rng: np.random.Generator) -> Examples:
-    """`num` random requests for a model without data.  `specs`: all its inputs."""
+    """`num` random requests for a model without data. `specs`: all its inputs."""
     first, *further = (np.stack([draw_tensor(spec, rng) for _ in range(num)]) for spec in specs)
     return Examples(images=first, labels=np.full(num, -1, dtype=np.int64), further=tuple(further))
 
@@ -151,7 +188,11 @@ def draw_tensor(spec: TensorSpec, rng: np.random.Generator) -> np.ndarray:
     dtype = np.dtype(spec.dtype)
     if dtype.kind == "f":
         return np.asarray(rng.standard_normal(spec.shape), dtype)
-    lowest, highest = (0, 1) if dtype.itemsize > 1 or dtype.kind == "b" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+    lowest, highest = (
+        (0, 1)
+        if dtype.itemsize > 1 or dtype.kind == "b"
+        else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+    )
     return np.asarray(rng.integers(lowest, highest, size=spec.shape, endpoint=True), dtype)
 
 
@@ -165,19 +206,28 @@ def _open_examples(directory: Path) -> Iterator[NpzFile]:
     except KeyError as exc:
         raise UnknownModel(f"{path} has no {exc}; the splits are {', '.join(SPLITS)}") from exc
     except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as exc:
-        raise UnknownModel(f"cannot read the examples in {path}: {exc}; remove the folder to rebuild the model") from exc
+        raise UnknownModel(
+            f"cannot read the examples in {path}: {exc}; remove the folder to rebuild the model"
+        ) from exc
 
 
 # ----------------------------------------------------------------
-# A sample of the examples, evenly spread over a split. Live systems, profiles and simulators draw the inputs of requests from it, so that a
-# request has the same image everywhere. It is limited because a profile computes each example from every cut with every codec.
+# A sample of the examples, evenly spread over a split. Live systems, profiles and simulators draw
+# the inputs of requests from it, so that a request has the same image everywhere. It is limited
+# because a profile computes each example from every cut with every codec.
 
 MAX_SAMPLE = 1000
-"""Largest size of the sample. The standard error of an accuracy of 90 % is then below one percentage point."""
+"""Largest size of the sample.
+
+The standard error of an accuracy of 90 % is then below one percentage point.
+"""
 
 
 def load_sample(directory: Path, split: str) -> Examples:
-    """The sample of a split, at most MAX_SAMPLE examples. Raises UnknownModel like `load_examples`."""
+    """The sample of a split, at most MAX_SAMPLE examples.
+
+    Raises UnknownModel like `load_examples`.
+    """
     every = load_examples(directory, split)
     return every.select_rows(sample_indices(len(every.labels)))
 
@@ -188,15 +238,23 @@ def load_sample_results(directory: Path, split: str, variant: str) -> ExitResult
     Without data, the last exit counts as always right, and the others as always wrong.
     """
     if not has_labels(directory, split):
-        correct = np.zeros((len(load_manifest(directory).exit_ends), len(load_sample(directory, split).labels)), np.uint8)
+        correct = np.zeros(
+            (len(load_manifest(directory).exit_ends), len(load_sample(directory, split).labels)),
+            np.uint8,
+        )
         correct[-1] = 1
         return ExitResults(correct=correct, entropies=1.0 - correct)
+
     every = load_exit_results(directory, split, variant)
     chosen = sample_indices(every.correct.shape[1])
     checks = None if every.checks is None else every.checks[:, chosen]
-    return ExitResults(correct=every.correct[:, chosen], entropies=every.entropies[:, chosen], checks=checks)
+    return ExitResults(
+        correct=every.correct[:, chosen], entropies=every.entropies[:, chosen], checks=checks
+    )
 
 
 def sample_indices(count: int, most: int = MAX_SAMPLE) -> np.ndarray:
-    """Increasing indices, int64 [min(count, most)], evenly spread, so that data sorted by class stay balanced."""
+    """Increasing indices, int64 [min(count, most)], evenly spread, so that data sorted by class
+    stay balanced.
+    """
     return np.linspace(0, count - 1, min(count, most)).round().astype(np.int64)

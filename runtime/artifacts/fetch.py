@@ -1,4 +1,5 @@
-"""Blocking downloads: the files of a release from the controller, which resume after a break, and a manifest from a device.
+"""Blocking downloads: the files of a release from the controller, which resume after a break, and a
+manifest from a device.
 
 The connection is not emulated, so downloads take the time of the real network.
 """
@@ -36,9 +37,12 @@ SMALLEST_WINDOW_BYTES = 4096
 
 
 class DownloadWindow:
-    """The number of bytes that may be in flight. The window grows until they begin to queue, so a download yields to requests.
+    """The number of bytes that may be in flight.
 
-    Source: LEDBAT (RFC 6817, section 2.4), with round-trip times, and with steps in proportion to the window.
+    The window grows until they begin to queue, so a download yields to requests.
+
+    Source: LEDBAT (RFC 6817, section 2.4), with round-trip times, and with steps in proportion to
+    the window.
     """
 
     def __init__(self) -> None:
@@ -53,36 +57,59 @@ class DownloadWindow:
         return min(max(SMALLEST_WINDOW_BYTES, int(self.num_bytes / 8)), CHUNK_BYTES)
 
     def adapt(self, num_bytes: int, round_trip_s: float, *, was_alone: bool) -> None:
-        """Resize the window after a chunk of `num_bytes` has arrived. In one round trip, the window at most doubles or halves.
+        """Resize the window after a chunk of `num_bytes` has arrived.
 
-        `was_alone`: no other chunk arrived between this chunk's query and its prediction, so it did not wait behind the download itself.
+        In one round trip, the window at most doubles or halves.
+
+        `was_alone`: no other chunk arrived between this chunk's query and its prediction, so it did
+        not wait behind the download itself.
         """
-        self._least_s = round_trip_s if was_alone else min(self._least_s, round_trip_s)  # the route may have become longer
+        # The route may have become longer.
+        self._least_s = round_trip_s if was_alone else min(self._least_s, round_trip_s)
         self._recent_s.append(round_trip_s)
-        # `room` is 1 without a queue, 0 if the queue delays chunks by QUEUE_S, and negative if it is longer.
+        # `room` is 1 without a queue, 0 if the queue delays chunks by QUEUE_S, and negative if it
+        # is longer.
         room = min(max(-0.5, 1 - (min(self._recent_s) - self._least_s) / QUEUE_S), 1)
-        self.num_bytes = min(max(SMALLEST_WINDOW_BYTES, self.num_bytes + room * num_bytes), MAX_ASKED_CHUNKS * CHUNK_BYTES)
+        self.num_bytes = min(
+            max(SMALLEST_WINDOW_BYTES, self.num_bytes + room * num_bytes),
+            MAX_ASKED_CHUNKS * CHUNK_BYTES,
+        )
 
 
 def fetch_manifest(session: Session, model: str) -> Manifest:
-    """Ask a device for the manifest of a model. Raises the errors of `Session.ask`, and UnknownModel for an invalid prediction."""
+    """Ask a device for the manifest of a model.
+
+    Raises the errors of `Session.ask`, and UnknownModel for an invalid prediction.
+    """
     _, tensors = session.ask(ManifestQuery(request_id=0, model=model), ManifestFound, RESPONSE_S)
-    manifest = parse_manifest(b"".join(tensor.tobytes() for tensor in tensors), f"the manifest of {model!r} from {session.address}")
+    manifest = parse_manifest(
+        b"".join(tensor.tobytes() for tensor in tensors),
+        f"the manifest of {model!r} from {session.address}",
+    )
     if manifest.model != model:
-        raise UnknownModel(f"expected the manifest of {model!r} from {session.address}, got that of {manifest.model!r}")
+        raise UnknownModel(
+            f"expected the manifest of {model!r} from {session.address}, got that of"
+            f" {manifest.model!r}"
+        )
     return manifest
 
 
 def fetch_parts(session: Session, file: StoredFile, store: ArtifactStore) -> None:
-    """Bring what is missing of a file onto the disk, with little memory. `fetch_file` verifies it, and has the same errors."""
+    """Bring what is missing of a file onto the disk, with little memory.
+
+    `fetch_file` verifies it, and has the same errors.
+    """
     for offset, data in _receive_chunks(session, file, store.count_bytes(file.sha256)):
         store.add_part(file.sha256, offset, data)
 
 
 def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
-    """The verified content of a file, which is fetched into the store unless that has it. `session`: None to fetch nothing.
+    """The verified content of a file, which is fetched into the store unless that has it.
 
-    Raises UnknownModel if it is unavailable, PeerLost, WrongContent if its bytes are wrong twice, NotStored.
+    `session`: None to fetch nothing.
+
+    Raises UnknownModel if it is unavailable, PeerLost, WrongContent if its bytes are wrong twice,
+    NotStored.
     """
     if (data := store.read(file.sha256)) is None:
         data = _download(session, file, store)
@@ -101,7 +128,10 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
 
 
 def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | None) -> bytes:
-    """Download and verify a file, with a second try if its bytes are wrong. `parts` keeps the chunks; None: they stay in memory."""
+    """Download and verify a file, with a second try if its bytes are wrong.
+
+    `parts` keeps the chunks; None: they stay in memory.
+    """
     if session is None:
         raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt")
     try:
@@ -118,34 +148,56 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
         data = parts.read_beginning(file.sha256)
         parts.drop_parts(file.sha256)
     if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
-        raise WrongContent(f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with {digest[:12]}")
+        raise WrongContent(
+            f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with"
+            f" {digest[:12]}"
+        )
     return data
 
 
 def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator[tuple[int, bytes]]:
-    """The chunks from `offset` on, in order and with their offsets. After a silence, it asks again from the first missing one."""
+    """The chunks from `offset` on, in order and with their offsets.
+
+    After a silence, it asks again from the first missing one.
+    """
     window = DownloadWindow()
-    # The bytes before `offset` have arrived. Those from there to `next_offset` are asked for, and must fit into the window.
+    # The bytes before `offset` have arrived. Those from there to `next_offset` are asked for, and
+    # must fit into the window.
     asked_at_s: dict[int, float] = {}
     next_offset = offset
     wait_s = AGAIN_S
     heard_at_s = time.perf_counter()
     while offset < file.num_bytes:
         if time.perf_counter() - heard_at_s > RESPONSE_S:
-            raise PeerLost(f"{session.address} did not deliver file {file.sha256[:12]} within {RESPONSE_S:g} s")
-        while next_offset < file.num_bytes and next_offset + window.chunk_bytes <= offset + window.num_bytes:
-            session.send(ChunkQuery(sha256=file.sha256, offset=next_offset, max_bytes=window.chunk_bytes))
+            raise PeerLost(
+                f"{session.address} did not deliver file {file.sha256[:12]} within {RESPONSE_S:g} s"
+            )
+
+        while (
+            next_offset < file.num_bytes
+            and next_offset + window.chunk_bytes <= offset + window.num_bytes
+        ):
+            session.send(
+                ChunkQuery(sha256=file.sha256, offset=next_offset, max_bytes=window.chunk_bytes)
+            )
             asked_at_s.setdefault(next_offset, time.perf_counter())
             next_offset += window.chunk_bytes
+
         match session.receive(wait_s):
             case None:  # silence
                 window.num_bytes = SMALLEST_WINDOW_BYTES
                 next_offset = offset
                 wait_s *= 2
-            # Only a chunk with the first missing byte counts. It may begin earlier, because a repeated query can have another size.
-            case Chunk(sha256=file.sha256) as chunk, [tensor] if chunk.offset <= offset < chunk.offset + tensor.nbytes:
+            # Only a chunk with the first missing byte counts. It may begin earlier, because a
+            # repeated query can have another size.
+            case Chunk(sha256=file.sha256) as chunk, [tensor] if (
+                chunk.offset <= offset < chunk.offset + tensor.nbytes
+            ):
                 if chunk.num_bytes != file.num_bytes:
-                    raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got one of {chunk.num_bytes}")
+                    raise WrongContent(
+                        f"expected a file of {file.num_bytes} bytes from {session.address}, got one"
+                        f" of {chunk.num_bytes}"
+                    )
                 sent_at_s = asked_at_s.pop(chunk.offset, -math.inf)
                 round_trip_s = min(time.perf_counter() - sent_at_s, RESPONSE_S)
                 window.adapt(tensor.nbytes, round_trip_s, was_alone=sent_at_s >= heard_at_s)
@@ -157,4 +209,7 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
             case Refused(message=text), _:
                 raise NotAllowed(f"{session.address}: {text}")
             case NotHere(sha256=file.sha256), _:
-                raise UnknownModel(f"file {file.sha256[:12]} is missing or damaged on the controller; restore it in files/ there")
+                raise UnknownModel(
+                    f"file {file.sha256[:12]} is missing or damaged on the controller; restore it"
+                    " in files/ there"
+                )

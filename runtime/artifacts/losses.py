@@ -1,8 +1,9 @@
 """Lossy choices: their measured agreement with the full model, and when the owner allows them.
 
-A decision is exact if it runs the full variant to the last exit, and sends its tensors without loss.  Its cuts do not matter.
-Every other decision is a lossy choice, which combines up to three techniques: a variant, an exit and a codec.
-A cascade has the techniques of its first step. Errors of techniques are not independent, so each combination is measured as a whole.
+A decision is exact if it runs the full variant to the last exit, and sends its tensors without
+loss. Its cuts do not matter. Every other decision is a lossy choice, which combines up to three
+techniques: a variant, an exit and a codec. A cascade has the techniques of its first step. Errors
+of techniques are not independent, so each combination is measured as a whole.
 """
 
 from __future__ import annotations
@@ -23,24 +24,36 @@ CASCADE = "cascade"
 """Marks the response of a cascade's first step, which has passed the test of its risk."""
 ALL_TECHNIQUES = "all"
 DEFAULT_AGREEMENT = 0.99
-"""The target by which a build judges early exits. It also stands in for `cascade_below` of version 0.3.0."""
+"""The target by which a build judges early exits.
+
+It also stands in for `cascade_below` of version 0.3.0.
+"""
 MIN_AGREEMENT = 1 / 3
-"""Graceful degradation never uses a choice that agrees with the full model less often.  A late response is worth more."""
+"""Graceful degradation never uses a choice that agrees with the full model less often.
+
+A late response is worth more.
+"""
 CODEC_SUFFIX = "-codec"
-"""Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
+"""Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same
+names.
+"""
 IMAGE_CODECS = ("jpeg75", "webp30")
 """The codecs for images that a build tests, and that the pretrained policy can choose."""
 MIN_EXAMPLES = 10
-"""Graceful degradation never uses a technique for which fewer examples count, because it may be blind."""
+"""Graceful degradation never uses a technique for which fewer examples count, because it may be
+blind.
+"""
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """The predictions of one lossy choice, compared with the exact ones (runtime/models/building/evidence.py)."""
+    """The predictions of one lossy choice, compared with the exact ones
+    (runtime/models/building/evidence.py).
+    """
 
     techniques: tuple[str, ...]
     """The names with which an owner allows the choice."""
     num_examples: int
-    """The examples that count.  An empty frame counts only if the choice changes its prediction."""
+    """The examples that count. An empty frame counts only if the choice changes its prediction."""
     num_changed: int
     saved_time: float
     """The share of the reference time that the choice saves."""
@@ -56,14 +69,20 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     def flaw(self) -> str:
         """Why graceful degradation does not use the choice; empty if it may."""
         if self.num_examples < MIN_EXAMPLES:
-            return f"only {self.num_examples} examples could show that it is blind, and {MIN_EXAMPLES} are needed"
+            return (
+                f"only {self.num_examples} examples could show that it is blind, and {MIN_EXAMPLES}"
+                " are needed"
+            )
         if self.agreement < MIN_AGREEMENT:
             return f"it agrees with the full model on only {self.agreement:.0%} of the examples"
         return ""
 
 
 class JudgedModel(Protocol):
-    """The facts about a model that are needed to judge its lossy choices.  Both a manifest and a profile provide them."""
+    """The facts about a model that are needed to judge its lossy choices.
+
+    Both a manifest and a profile provide them.
+    """
 
     @property
     def full_variant(self) -> str:
@@ -75,7 +94,10 @@ class JudgedModel(Protocol):
 
     @property
     def evidence(self) -> dict[str, Evidence] | None:
-        """Name of a lossy choice (`name_choice`) -> its evidence.  None for a model that comes with drlctl, and for a table."""
+        """Name of a lossy choice (`name_choice`) -> its evidence.
+
+        None for a model that comes with drlctl, and for a table.
+        """
 
 
 class Allowance(msgspec.Struct, frozen=True):
@@ -85,7 +107,7 @@ class Allowance(msgspec.Struct, frozen=True):
     """
 
     degrades: bool | None = None
-    """Whether graceful degradation may use all techniques.  None: the owner has not said."""
+    """Whether graceful degradation may use all techniques. None: the owner has not said."""
     techniques: tuple[str, ...] = ()
     """The techniques that are allowed at any time."""
     confident_exits: bool = False
@@ -105,7 +127,10 @@ class Allowance(msgspec.Struct, frozen=True):
         return bool(self.degrades or self.degrading)
 
     def classify(self, model: JudgedModel, decision: Decision) -> LossLevel:
-        """When a policy, a fallback or a hedge may take a decision.  By default, a model that comes with drlctl may use any."""
+        """When a policy, a fallback or a hedge may take a decision.
+
+        By default, a model that comes with drlctl may use any.
+        """
         used = find_techniques(model, decision)
         if not used:
             return LossLevel.EXACT
@@ -117,24 +142,34 @@ class Allowance(msgspec.Struct, frozen=True):
         def permits(names: tuple[str, ...]) -> bool:
             is_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
             may_exit = is_confident and (self.confident_exits or CONFIDENT_EXITS in names)
-            return ALL_TECHNIQUES in names or all(name in names or (name == EXITS and may_exit) for name in used)
+            return ALL_TECHNIQUES in names or all(
+                name in names or (name == EXITS and may_exit) for name in used
+            )
 
         evidence = (model.evidence or {}).get(name_choice(used))
         is_measured = model.evidence is None or evidence is not None
         # A release measures a codec that the owner has named, on the full model.
-        is_named_codec = list(used) == [name_codec(decision.codec)] and name_codec(decision.codec) in self.techniques
+        is_named_codec = (
+            list(used) == [name_codec(decision.codec)]
+            and name_codec(decision.codec) in self.techniques
+        )
         if (is_measured or is_named_codec) and permits(self.techniques):
             return LossLevel.NAMED
         if not is_measured:
             return LossLevel.FORBIDDEN
 
-        reaches_target = decision.first is not None or (estimate_agreement(model, decision) or 0.0) >= self.agreement
+        reaches_target = (
+            decision.first is not None
+            or (estimate_agreement(model, decision) or 0.0) >= self.agreement
+        )
         if reaches_target and self.targeted and permits(self.targeted):
             return LossLevel.NAMED
 
         is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
         is_flawed = evidence is not None and bool(evidence.flaw)
-        may_degrade = self.degrades or (self.degrading and permits((*self.degrading, *self.techniques, *self.targeted)))
+        may_degrade = self.degrades or (
+            self.degrading and permits((*self.degrading, *self.techniques, *self.targeted))
+        )
         if may_degrade and not (is_withdrawn or is_flawed):
             return LossLevel.DEGRADED
         return LossLevel.FORBIDDEN
@@ -148,10 +183,12 @@ DEFAULT_ALLOWANCE = Allowance()
 
 
 def estimate_agreement(model: JudgedModel, decision: Decision) -> float | None:
-    """The share of a decision's predictions that equal the full model's; None for a cascade, and unless the build has measured it.
+    """The share of a decision's predictions that equal the full model's.
 
-    A lossy choice gets half a disagreement more (Jeffreys' prior), so that none ranks with the full model.
-    A combination counts as no better than any of its techniques. It has fewer examples, so chance would often rank it above them.
+    The result is None for a cascade, and unless the build has measured it. A lossy choice gets half
+    a disagreement more (Jeffreys' prior), so that none ranks with the full model. A combination
+    counts as no better than any of its techniques. It has fewer examples, so chance would often
+    rank it above them.
     """
     if model.evidence is None or decision.first is not None:
         return None
@@ -160,12 +197,19 @@ def estimate_agreement(model: JudgedModel, decision: Decision) -> float | None:
         return 1.0
     if name_choice(used) not in model.evidence:
         return None
-    measured = (model.evidence[name] for name in {name_choice(used), *used.values()} if name in model.evidence)
+
+    measured = (
+        model.evidence[name]
+        for name in {name_choice(used), *used.values()}
+        if name in model.evidence
+    )
     return min(1 - (each.num_changed + 0.5) / (each.num_examples + 1) for each in measured)
 
 
 def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
-    """The name of each lossy technique in a decision -> the form in which the decision uses it.  Empty for an exact decision.
+    """The name of each lossy technique in a decision -> the form in which the decision uses it.
+
+    Empty for an exact decision.
 
     Example: {"int8": "int8", "exits": "exit 0"} for the variant int8 up to exit 0.
     """
@@ -184,7 +228,10 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 
 
 def name_codec(codec: str) -> str:
-    """The technique's name for a lossy codec.  An image codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`."""
+    """The technique's name for a lossy codec.
+
+    An image codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`.
+    """
     if is_for_images(codec):
         return codec
     return codec.partition("+")[0] + CODEC_SUFFIX

@@ -1,4 +1,6 @@
-"""The meaning of a model's outputs: which of them have the prediction, and how classes and objects are read from them."""
+"""The meaning of a model's outputs: which of them have the prediction, and how classes and objects
+are read from them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ CLASS = "class"
 LABELS = "labels"
 BOXES = "boxes"
 TENSORS = "tensors"
-"""The kinds of predictions.  The full list is in runtime/inference/quality.py."""
+"""The kinds of predictions. The full list is in runtime/inference/quality.py."""
 
 LOGITS = "logits"
 PROBABILITIES = "probabilities"
@@ -27,22 +29,30 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     """How the prediction is read from the outputs of a model."""
 
     outputs: tuple[Count, ...] = (0,)
-    """Indices of the outputs that have the prediction.  For boxes, they are in the order of their layout."""
+    """Indices of the outputs that have the prediction.
+
+    For boxes, they are in the order of their layout.
+    """
     scores: Literal["logits", "probabilities"] = "logits"
     """What the model returns for its classes."""
     boxes: str = ""
     """Layout of a detector's outputs (runtime/inference/boxes.py)."""
     min_confidence: Fraction = 0.25
-    """Less likely objects are left out.  Source of this default and the next: Ultralytics, `conf` and `iou` of `predict`."""
+    """Less likely objects are left out.
+
+    Source of this default and the next: Ultralytics, `conf` and `iou` of `predict`.
+    """
     max_overlap: Fraction = 0.7
     """Of two objects of a class with a larger IoU, only the more likely one counts."""
     is_binary: bool = False
     """Whether a classifier with two classes returns only one score, for the second class."""
 
     def expand_scores(self, scores: np.ndarray) -> np.ndarray:
-        """The model's scores [..., C], or [..., 1] if it is binary -> a score for each class, float64 [..., C].
+        """The model's scores [..., C], or [..., 1] if it is binary -> a score for each class,
+        float64 [..., C].
 
-        A probability p becomes (1 - p, p).  A logit z becomes (-z / 2, z / 2), whose softmax ends with the sigmoid of z.
+        A probability p becomes (1 - p, p). A logit z becomes (-z / 2, z / 2), whose softmax ends
+        with the sigmoid of z.
         """
         values = scores.astype(np.float64)
         if not self.is_binary:
@@ -58,7 +68,9 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
         return np.log(np.maximum(values, 1e-300))
 
     def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
-        """Scores [..., C] of a prediction of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
+        """Scores [..., C] of a prediction of the kind CLASS or LABELS -> probabilities, float64
+        [..., C].
+        """
         values = self.expand_scores(scores) if self.is_binary else scores.astype(np.float64)
         if self.scores == PROBABILITIES:
             return values
@@ -69,7 +81,9 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
 
 def softmax(logits: np.ndarray) -> np.ndarray:
     """Logits [..., C] -> probabilities with the sum 1, float64 [..., C], without overflow."""
-    exponentials = np.exp(logits.astype(np.float64, copy=False) - np.maximum.reduce(logits, axis=-1, keepdims=True))
+    exponentials = np.exp(
+        logits.astype(np.float64, copy=False) - np.maximum.reduce(logits, axis=-1, keepdims=True)
+    )
     return exponentials / np.add.reduce(exponentials, axis=-1, keepdims=True)
 
 

@@ -1,4 +1,6 @@
-"""A release: a signed document that names versions of models and their policies by the hashes of their files."""
+"""A release: a signed document that names versions of models and their policies by the hashes of
+their files.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ _PURPOSE = b"drlctl release\n"
 
 
 class ReleasedModel(msgspec.Struct, frozen=True, kw_only=True):
-    """One version of a model.  Its manifest has the hashes of its other files."""
+    """One version of a model. Its manifest has the hashes of its other files."""
 
     model: Name
     version: Version
@@ -31,7 +33,10 @@ class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     digest: Digest
     files: tuple[StoredFile, ...]
-    """The files of the policy's bundle.  With a named policy, they are followed by the cost model of all decisions."""
+    """The files of the policy's bundle.
+
+    With a named policy, they are followed by the cost model of all decisions.
+    """
     policy_spec: str = msgspec.field(name="chooser", default="")
     """The name of a rule, class or agent that chooses in place of the bundle's network."""
 
@@ -41,7 +46,9 @@ class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
 
     source: Name
     source_key: str
-    """The public key of `source`, so that the move does not apply to a later machine of the same name."""
+    """The public key of `source`, so that the move does not apply to a later machine of the same
+    name.
+    """
     target: Name
     target_address: Address
 
@@ -59,8 +66,18 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The site's settings, as the text of a scenario file (drlctl/site/site_config.py)."""
 
     def find_move_address(self, name: str, key: str) -> str | None:
-        """The address to which the edge with this name and public key sends its devices; None if it keeps them."""
-        return next((move.target_address for move in self.moves if (move.source, move.source_key) == (name, key)), None)
+        """The address to which the edge with this name and public key sends its devices.
+
+        The result is None if it keeps them.
+        """
+        return next(
+            (
+                move.target_address
+                for move in self.moves
+                if (move.source, move.source_key) == (name, key)
+            ),
+            None,
+        )
 
     @property
     def versions(self) -> dict[str, str]:
@@ -77,7 +94,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         """Its models with their versions, their policies, and its moves."""
         models = [f"{one.model} {one.version}" for one in self.models]
         moves = [f"{move.source} moved to {move.target}" for move in self.moves]
-        policies = [f"policy {policy.policy_spec or policy.digest[:12]} for {model}" for model, policy in self.policies.items()]
+        policies = [
+            f"policy {policy.policy_spec or policy.digest[:12]} for {model}"
+            for model, policy in self.policies.items()
+        ]
         return ", ".join([*models, *policies, *moves])
 
 
@@ -97,11 +117,16 @@ class _Signed(msgspec.Struct, frozen=True, kw_only=True):
 def write_release(release: Release, key: OwnKey) -> bytes:
     """The content of a release's file, signed with `key`."""
     text = msgspec.json.encode(release)
-    return msgspec.json.encode(_Signed(release=msgspec.Raw(text), key=key.public, signature=key.sign(_PURPOSE + text))) + b"\n"
+    return (
+        msgspec.json.encode(
+            _Signed(release=msgspec.Raw(text), key=key.public, signature=key.sign(_PURPOSE + text))
+        )
+        + b"\n"
+    )
 
 
 def read_release(data: bytes) -> Release:
-    """Decode the release in a file without checking its signature.  Raises InvalidRelease."""
+    """Decode the release in a file without checking its signature. Raises InvalidRelease."""
     try:
         return msgspec.json.decode(msgspec.json.decode(data, type=_Signed).release, type=Release)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
@@ -111,4 +136,6 @@ def read_release(data: bytes) -> Release:
 def is_signed_by(data: bytes, signers: Collection[str]) -> bool:
     """Whether one of these public keys has signed a file that `read_release` accepts."""
     signed = msgspec.json.decode(data, type=_Signed)
-    return signed.key in signers and is_signed(_PURPOSE + bytes(signed.release), signed.signature, signed.key)
+    return signed.key in signers and is_signed(
+        _PURPOSE + bytes(signed.release), signed.signature, signed.key
+    )

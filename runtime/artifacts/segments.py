@@ -1,8 +1,9 @@
 """Segments: the parts of a model that a node loads and runs.
 
-A model is cut into consecutive stages.  An exit is a point at which it can answer, and its head is the layers that give that answer.
-A variant is a form of the model, such as fp32 or int8.  A graph is the ONNX file of a segment.  The graphs of a variant share one file of
-large weights.  A node may run a segment as a chain of single stages, and `list_sessions` names the graphs that it then needs.
+A model is cut into consecutive stages. An exit is a point at which it can answer, and its head is
+the layers that give that answer. A variant is a form of the model, such as fp32 or int8. A graph is
+the ONNX file of a segment. The graphs of a variant share one file of large weights. A node may run
+a segment as a chain of single stages, and `list_sessions` names the graphs that it then needs.
 """
 
 from __future__ import annotations
@@ -26,12 +27,17 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_files(manifest: Manifest, tier: Tier, absent: Container[str] = ()) -> list[StoredFile]:
-    """The files that a tier needs for all variants but the absent ones, each once: graphs, and the weights that they use."""
+    """The files that a tier needs for all variants but the absent ones, each once: graphs, and the
+    weights that they use.
+    """
     files: dict[str, StoredFile] = {}
     for info in (info for name, info in manifest.variants.items() if name not in absent):
         segments = manifest.list_segments(tier, early_exit=bool(info.exit_thresholds))
-        keys = {name_segment(*part) for segment in segments for part in info.list_sessions(*segment)}
-        keys.add(name_segment(*manifest.whole_segment))  # faster than its stages, if it can share their weights
+        keys = {
+            name_segment(*part) for segment in segments for part in info.list_sessions(*segment)
+        }
+        # Faster than its stages, if it can share their weights.
+        keys.add(name_segment(*manifest.whole_segment))
         for key in sorted(keys & info.segments.keys()):
             graph = info.segments[key]
             files[graph.sha256] = graph

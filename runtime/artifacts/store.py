@@ -3,10 +3,12 @@
     <directory>/<sha256>      one file each; its modification time is that of its last use
     <directory>/.<sha256>     the beginning of a file whose download has not ended
 
-Engines add optimised networks under names of the same form (runtime/inference/shared_weights.py), which are evicted like other files.
+Engines add optimised networks under names of the same form (runtime/inference/shared_weights.py),
+which are evicted like other files.
 
-The directory is the whole state. Several nodes of a host may share it, and a file that another process evicts counts as missing. Files
-are written atomically, and verified when they are read as a whole.
+The directory is the whole state. Several nodes of a host may share it, and a file that another
+process evicts counts as missing. Files are written atomically, and verified when they are read as a
+whole.
 """
 
 from __future__ import annotations
@@ -35,20 +37,26 @@ LEFT_BEHIND_S = 86400.0
 class ArtifactStore:
     """Verified files. Thread-safe. `max_bytes` limits their total size."""
 
-    def __init__(self, directory: Path, max_bytes: int, clock_ns: Callable[[], int] = time.time_ns) -> None:
+    def __init__(
+        self, directory: Path, max_bytes: int, clock_ns: Callable[[], int] = time.time_ns
+    ) -> None:
         self.directory = directory
         self._max_bytes = max_bytes
         self._clock_ns = clock_ns
         self._held: dict[Hashable, frozenset[str]] = {}
         self.unsaved: dict[str, bytes] = {}
-        """Hash -> a small file that fetch.py has downloaded, and that waits for room on the disk."""
+        """Hash -> a small file that fetch.py has downloaded, and that waits for room on the disk.
+        """
         self._lock = threading.Lock()
         _remove_temporary_files(directory, clock_ns())
 
     # ------------------------------------------------------------ reading
 
     def read(self, sha256: str) -> bytes | None:
-        """The whole file, verified; None if it is missing. A corrupt file is removed and counts as missing."""
+        """The whole file, verified; None if it is missing.
+
+        A corrupt file is removed and counts as missing.
+        """
         path = self.directory / sha256
         try:
             data = path.read_bytes()
@@ -61,8 +69,9 @@ class ArtifactStore:
         return data
 
     def read_part(self, sha256: str, offset: int, num_bytes: int) -> tuple[bytes, int] | None:
-        """At most `num_bytes` bytes from `offset` on, and the size of the whole file; None if it is missing.
+        """At most `num_bytes` bytes from `offset` on, and the size of the whole file.
 
+        The result is None if it is missing.
         Only the first part verifies the file, because receivers verify it after the last part.
         """
         if offset == 0:
@@ -70,6 +79,7 @@ class ArtifactStore:
             if whole is None:
                 return None
             return whole[:num_bytes], len(whole)
+
         try:
             with (self.directory / sha256).open("rb") as file:
                 file.seek(offset)
@@ -82,19 +92,25 @@ class ArtifactStore:
     def keep(self, sha256: str, data: bytes) -> None:
         """Verify and store a file. Evicts the least recently used files that are not held.
 
-        Raises WrongContent if the data do not match the hash, NotStored if the disk or this store has no space for them. Nothing is
-        written then.
+        Raises WrongContent if the data do not match the hash, NotStored if the disk or this store
+        has no space for them. Nothing is written then.
         """
         digest = hashlib.sha256(data).hexdigest()
         if digest != sha256:
-            raise WrongContent(f"expected a file with sha256 {sha256[:12]}, got {len(data)} bytes with {digest[:12]}")
+            raise WrongContent(
+                f"expected a file with sha256 {sha256[:12]}, got {len(data)} bytes with"
+                f" {digest[:12]}"
+            )
+
         path = self.directory / sha256
         with self._lock:
             try:
                 self._make_room(sha256, len(data))
                 write_atomically(path, data)
             except OSError as exc:
-                raise NotStored(f"cannot store a file of {len(data)} bytes in {self.directory}: {exc.strerror}") from exc
+                raise NotStored(
+                    f"cannot store a file of {len(data)} bytes in {self.directory}: {exc.strerror}"
+                ) from exc
         self._touch(path)
 
     def keep_unsaved(self) -> None:
@@ -119,30 +135,44 @@ class ArtifactStore:
         return 0
 
     def add_part(self, sha256: str, offset: int, data: bytes) -> None:
-        """Store a part of a file, so that its download can go on after a break. Raises NotStored, and then frees all parts."""
+        """Store a part of a file, so that its download can go on after a break.
+
+        Raises NotStored, and then frees all parts.
+        """
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
-            with os.fdopen(os.open(self.directory / f".{sha256}", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            with os.fdopen(
+                os.open(self.directory / f".{sha256}", os.O_WRONLY | os.O_CREAT, 0o600), "wb"
+            ) as file:
                 file.seek(offset)
                 file.write(data)
         except OSError as exc:
             self.drop_parts(sha256)
-            raise NotStored(f"cannot store file {sha256[:12]} in {self.directory}: {exc.strerror}") from exc
+            raise NotStored(
+                f"cannot store file {sha256[:12]} in {self.directory}: {exc.strerror}"
+            ) from exc
 
     def drop_parts(self, sha256: str) -> None:
         """Remove what `add_part` has stored of a file."""
         _remove(self.directory / f".{sha256}")
 
     def hold(self, holder: Hashable, hashes: Collection[str]) -> None:
-        """Exclude these files from eviction, even if they do not exist yet, until `holder` holds others."""
+        """Exclude these files from eviction, even if they do not exist yet, until `holder` holds
+        others.
+        """
         with self._lock:
             self._held[holder] = frozenset(hashes)
 
     def evict_all(self) -> bool:
-        """Evict every file that is not held, to make room on a full disk. Returns whether there was one."""
+        """Evict every file that is not held, to make room on a full disk.
+
+        Returns whether there was one.
+        """
         with self._lock:
             held = frozenset[str]().union(*self._held.values())
-            victims = [path for _, _, path in self._list_kept() if path.name.lstrip(".") not in held]
+            victims = [
+                path for _, _, path in self._list_kept() if path.name.lstrip(".") not in held
+            ]
             for path in victims:
                 _remove(path)
         return bool(victims)
@@ -150,7 +180,10 @@ class ArtifactStore:
     # ------------------------------------------------------------ details
 
     def _make_room(self, sha256: str, num_bytes: int) -> None:
-        """Evict files until the new one fits. Raises NotStored, without evicting any, if that is impossible."""
+        """Evict files until the new one fits.
+
+        Raises NotStored, without evicting any, if that is impossible.
+        """
         kept = [entry for entry in self._list_kept() if entry[2].name != sha256]
         held = frozenset[str]().union(*self._held.values())
         excess = sum(size for _, size, _ in kept) + num_bytes - self._max_bytes
@@ -161,11 +194,13 @@ class ArtifactStore:
             if path.name.lstrip(".") not in held:
                 victims.append(path)
                 excess -= size
+
         if excess > 0:
             raise NotStored(
-                f"no space for {num_bytes} bytes in the store {self.directory}, which is limited to {self._max_bytes} bytes and in use:"
-                " set a larger store_bytes"
+                f"no space for {num_bytes} bytes in the store {self.directory}, which is limited to"
+                f" {self._max_bytes} bytes and in use: set a larger store_bytes"
             )
+
         for path in victims:
             path.unlink(missing_ok=True)
 
@@ -181,7 +216,8 @@ class ArtifactStore:
 
     def _touch(self, path: Path) -> None:
         at_ns = self._clock_ns()
-        with suppress(OSError):  # another process evicted or owns it; it then only seems to be used less recently
+        # Another process evicted or owns it; it then only seems to be used less recently.
+        with suppress(OSError):
             os.utime(path, ns=(at_ns, at_ns))
 
 
@@ -203,7 +239,12 @@ class StoredModel:
 
 def list_stored_files(manifest: Manifest) -> list[StoredFile]:
     """All files that a manifest names."""
-    return [file for info in manifest.variants.values() for file in (*info.segments.values(), info.weights) if file is not None]
+    return [
+        file
+        for info in manifest.variants.values()
+        for file in (*info.segments.values(), info.weights)
+        if file is not None
+    ]
 
 
 def _remove(path: Path) -> None:

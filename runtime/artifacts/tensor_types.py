@@ -1,4 +1,6 @@
-"""The inputs and outputs of a user's model as its file declares them: names, types, and shapes that may vary."""
+"""The inputs and outputs of a user's model as its file declares them: names, types, and shapes that
+may vary.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,11 @@ TEXT = "text"
 BYTES = "BYTES"
 DATATYPES = {
     "BOOL": "bool",
-    **{f"{sign}INT{bits}": f"{sign.lower()}int{bits}" for sign in ("", "U") for bits in (8, 16, 32, 64)},
+    **{
+        f"{sign}INT{bits}": f"{sign.lower()}int{bits}"
+        for sign in ("", "U")
+        for bits in (8, 16, 32, 64)
+    },
     **{f"FP{bits}": f"float{bits}" for bits in (16, 32, 64)},
     BYTES: TEXT,
 }
@@ -28,9 +34,14 @@ class TensorType(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str
     dtype: DType | Literal["text"]
     shape: tuple[int | None, ...] | None
-    """None for an axis: it may have any length.  None for the whole shape: the number of axes is not declared."""
+    """None for an axis: it may have any length.
+
+    None for the whole shape: the number of axes is not declared.
+    """
     map_keys: tuple[int | str, ...] = ()
-    """The key of each column, if the file returns this output as a list of maps, as scikit-learn's classifiers do."""
+    """The key of each column, if the file returns this output as a list of maps, as scikit-learn's
+    classifiers do.
+    """
 
     def __str__(self) -> str:
         if self.shape is None:
@@ -43,7 +54,9 @@ class TensorType(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Whether a tensor may have this shape."""
         if self.shape is None:
             return True
-        return len(shape) == len(self.shape) and all(fixed in (None, extent) for fixed, extent in zip(self.shape, shape, strict=True))
+        return len(shape) == len(self.shape) and all(
+            fixed in (None, extent) for fixed, extent in zip(self.shape, shape, strict=True)
+        )
 
     def accepts(self, spec: TensorSpec) -> bool:
         """Whether a tensor of a message has this type."""
@@ -53,7 +66,10 @@ class TensorType(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def to_message(tensor: np.ndarray) -> np.ndarray:
-    """A tensor as messages carry it.  Texts [...] become uint8 [..., L], their UTF-8 bytes followed by zeros.  Numbers stay."""
+    """A tensor as messages carry it.
+
+    Texts [...] become uint8 [..., L], their UTF-8 bytes followed by zeros. Numbers stay.
+    """
     if tensor.dtype.kind not in "OU":
         return tensor
     encoded = np.array([str(text).encode() for text in tensor.flat], dtype=np.bytes_)
@@ -61,9 +77,15 @@ def to_message(tensor: np.ndarray) -> np.ndarray:
 
 
 def to_texts(tensor: np.ndarray) -> np.ndarray:
-    """Invert `to_message` for texts: uint8 [..., L] -> str [...].  Raises InvalidTensor for bytes that are no UTF-8."""
+    """Invert `to_message` for texts: uint8 [..., L] -> str [...].
+
+    Raises InvalidTensor for bytes that are no UTF-8.
+    """
     try:
         texts = np.ascontiguousarray(tensor).view(f"S{tensor.shape[-1]}")[..., 0]
         return np.asarray(np.strings.decode(texts, "utf-8"))
     except (ValueError, IndexError) as exc:
-        raise InvalidTensor(f"texts must be UTF-8 bytes, uint8 [..., L], got {tensor.dtype}{list(tensor.shape)}: {exc}") from exc
+        raise InvalidTensor(
+            f"texts must be UTF-8 bytes, uint8 [..., L], got {tensor.dtype}{list(tensor.shape)}:"
+            f" {exc}"
+        ) from exc

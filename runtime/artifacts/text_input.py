@@ -1,4 +1,7 @@
-"""The tokenizer of a text model. It is part of the manifest, so every client has the right version."""
+"""The tokenizer of a text model.
+
+It is part of the manifest, so every client has the right version.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,25 @@ from drlctl.runtime.host.limits import read_free_memory_bytes
 if TYPE_CHECKING:
     from tokenizers import Encoding, Tokenizer
 
-TOKEN_INPUTS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
+TOKEN_INPUTS = {
+    "input_ids": "ids",
+    "attention_mask": "attention_mask",
+    "token_type_ids": "type_ids",
+}
 """The name of a network's input -> that of its values in a `tokenizers.Encoding`."""
 TEXT_FIELDS = ("text", "text_pair")
 """The names of a request's texts, as in the pipelines of transformers."""
 MAX_TEXT_CHARS = 100_000
-"""The tokenizer reads all of a text before it truncates it, with about 100 bytes for each character."""
+"""The tokenizer reads all of a text before it truncates it, with about 100 bytes for each
+character.
+"""
 MAX_TOKENS = 1 << 16
 MAX_TOKENIZER_BYTES = 64 << 20
 MEMORY_FACTOR = 90
-"""A tokenizer's memory, as a multiple of its compressed file. Source: BERT, RoBERTa and XLM-R take 14, 46 and 300 MB."""
+"""A tokenizer's memory, as a multiple of its compressed file.
+
+Source: BERT, RoBERTa and XLM-R take 14, 46 and 300 MB.
+"""
 
 
 class TextInput(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,14 +74,26 @@ class Tokens(NamedTuple):
 def are_token_inputs(types: Sequence[TensorType]) -> bool:
     """Whether a tokenizer can fill all these inputs of a network."""
     names = {own.name for own in types}
-    are_rows = all(own.dtype in ("int32", "int64") and own.shape and len(own.shape) == 2 and own.shape[0] in (1, None) for own in types)
+    are_rows = all(
+        own.dtype in ("int32", "int64")
+        and own.shape
+        and len(own.shape) == 2
+        and own.shape[0] in (1, None)
+        for own in types
+    )
     return are_rows and {"input_ids"} <= names <= TOKEN_INPUTS.keys()
 
 
 def decode_text(content: bytes | bytearray | memoryview) -> str:
-    """The text in a body or file. Raises InvalidTensor if it is no UTF-8, or too long even with four bytes per character."""
+    """The text in a body or file.
+
+    Raises InvalidTensor if it is no UTF-8, or too long even with four bytes per character.
+    """
     if len(content) > 4 * MAX_TEXT_CHARS:
-        raise InvalidTensor(f"a request has at most {MAX_TEXT_CHARS} characters, got {len(content)} bytes; split the text")
+        raise InvalidTensor(
+            f"a request has at most {MAX_TEXT_CHARS} characters, got {len(content)} bytes; split"
+            " the text"
+        )
     try:
         return bytes(content).decode("utf-8-sig")
     except UnicodeError as exc:
@@ -77,15 +101,20 @@ def decode_text(content: bytes | bytearray | memoryview) -> str:
 
 
 def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType]) -> Tokens:
-    """Tokenize a text or a pair for a network with these inputs. A fixed length is filled with padding.
+    """Tokenize a text or a pair for a network with these inputs.
 
-    Raises InvalidTensor for texts that are too long or no Unicode, InvalidModel for a broken tokenizer, and OutOfMemory.
+    A fixed length is filled with padding.
+
+    Raises InvalidTensor for texts that are too long or no Unicode, InvalidModel for a broken
+    tokenizer, and OutOfMemory.
     """
     num_chars = sum(map(len, texts))
     if num_chars <= MAX_TEXT_CHARS:  # a tokenizer may expand a ligature to 18 characters
         num_chars = sum(len(unicodedata.normalize("NFKC", char)) for text in texts for char in text)
     if num_chars > MAX_TEXT_CHARS:
-        raise InvalidTensor(f"a request has at most {MAX_TEXT_CHARS} characters, got {num_chars}; split the text")
+        raise InvalidTensor(
+            f"a request has at most {MAX_TEXT_CHARS} characters, got {num_chars}; split the text"
+        )
     try:
         "".join(texts).encode()
     except UnicodeError as exc:
@@ -105,15 +134,17 @@ def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType])
         encoding = tokenizer.post_process(parts[0], parts[1] if len(parts) > 1 else None)
         if fixed_length:
             encoding.pad(fixed_length, pad_id=tokenizer.token_to_id(spec.pad_token) or 0)
-        tensors = [np.array([getattr(encoding, TOKEN_INPUTS[own.name])], own.dtype) for own in types]
+        tensors = [
+            np.array([getattr(encoding, TOKEN_INPUTS[own.name])], own.dtype) for own in types
+        ]
     return Tokens(tensors, is_truncated)
 
 
 def _truncate(parts: list[Encoding], room: int, side: str) -> None:
     """Shorten the longer text first, as the tokenizer's own truncation does.
 
-    That one also builds every combination of the pieces that it cuts off a pair, which took 2 GB for
-    40 kB of text. Here, a second truncation replaces those pieces by a single token.
+    That one also builds every combination of the pieces that it cuts off a pair, which took 2 GB
+    for 40 kB of text. Here, a second truncation replaces those pieces by a single token.
     """
     for index, part in enumerate(sorted(parts, key=len)):
         length = min(len(part), room // (len(parts) - index))
@@ -128,10 +159,12 @@ def _load_tokenizer(spec: TextInput) -> Tokenizer:
 
     if spec.memory_bytes > (free_bytes := read_free_memory_bytes()):
         raise OutOfMemory(
-            f"the model's tokenizer needs {spec.memory_bytes / 1e6:.0f} MB, but {free_bytes / 1e6:.0f} MB are free;"
-            " send tokens, or add memory"
+            f"the model's tokenizer needs {spec.memory_bytes / 1e6:.0f} MB, but"
+            f" {free_bytes / 1e6:.0f} MB are free; send tokens, or add memory"
         )
-    tokenizer = Tokenizer.from_buffer(zlib.decompressobj().decompress(spec.tokenizer, MAX_TOKENIZER_BYTES))
+    tokenizer = Tokenizer.from_buffer(
+        zlib.decompressobj().decompress(spec.tokenizer, MAX_TOKENIZER_BYTES)
+    )
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
@@ -144,4 +177,6 @@ def _report_broken_tokenizer() -> Iterator[None]:
     except (KeyboardInterrupt, SystemExit, OutOfMemory):
         raise
     except BaseException as exc:  # a panic of its Rust code is no Exception
-        raise InvalidModel(f"the model's tokenizer.json does not work: {exc}; correct it, and add the model again") from exc
+        raise InvalidModel(
+            f"the model's tokenizer.json does not work: {exc}; correct it, and add the model again"
+        ) from exc

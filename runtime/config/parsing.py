@@ -16,7 +16,16 @@ from fractions import Fraction
 from functools import lru_cache
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    TypeVar,
+    Union,
+    dataclass_transform,
+    get_args,
+    get_origin,
+)
 
 import msgspec
 from msgspec.structs import replace
@@ -32,7 +41,14 @@ NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 """Type of a field with a path, or with a name that a node resolves."""
 UNITS: dict[str, dict[str, Fraction | int]] = {
     "s": {"ms": Fraction(1, 1000), "s": 1, "min": 60, "h": 3600, "d": 86_400},
-    "bytes": {"B": 1, "kB": 1000, "MB": 1_000_000, "GB": 1_000_000_000, "MiB": 1 << 20, "GiB": 1 << 30},
+    "bytes": {
+        "B": 1,
+        "kB": 1000,
+        "MB": 1_000_000,
+        "GB": 1_000_000_000,
+        "MiB": 1 << 20,
+        "GiB": 1 << 30,
+    },
     "joules": {"J": 1, "kJ": 1000, "Wh": 3600, "kWh": 3_600_000},
 }
 """The last word of a key -> the units of its values, with their factors."""
@@ -44,59 +60,99 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A table of a configuration file. It is immutable, and refuses unknown keys."""
 
     def __post_init__(self) -> None:
-        """Raise InvalidConfig for a number outside the range in its field's type; msgspec itself checks only when it decodes."""
+        """Raise InvalidConfig for a number outside the range in its field's type; msgspec itself
+        checks only when it decodes.
+        """
         for name, limits in _list_ranged_fields(type(self)):
             value = getattr(self, name)
-            if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
+            if value is not None and not all(
+                COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)
+            ):
                 raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
-    """Convert plain data to a typed configuration. Raises InvalidConfig with the key and the allowed keys."""
+    """Convert plain data to a typed configuration.
+
+    Raises InvalidConfig with the key and the allowed keys.
+    """
     try:
         return msgspec.convert(_normalise("", data), kind)
     except msgspec.ValidationError as exc:
-        raise InvalidConfig(f"{origin}: {exc}{_describe_value(str(exc), data)}{_describe_allowed(str(exc), kind)}") from exc
+        raise InvalidConfig(
+            f"{origin}: {exc}{_describe_value(str(exc), data)}{_describe_allowed(str(exc), kind)}"
+        ) from exc
 
 
 def _normalise(key: str, value: Any) -> Any:
-    """The value with numbers for texts like `300ms`, and without keys of removed features. A network's `arguments` stay as they are."""
+    """The value with numbers for texts like `300ms`, and without keys of removed features.
+
+    A network's `arguments` stay as they are.
+    """
     if isinstance(value, str):
         return _parse_quantity(key, value)
     if isinstance(value, list):
         return [_normalise(key, item) if isinstance(item, dict) else item for item in value]
     if isinstance(value, dict) and key != "arguments":
-        return {name: _normalise(name, item) for name, item in value.items() if not _is_retired(name, item)}
+        return {
+            name: _normalise(name, item)
+            for name, item in value.items()
+            if not _is_retired(name, item)
+        }
     return value
 
 
 def _is_retired(key: str, value: object) -> bool:
-    """Whether this is the key of a removed feature, turned off. Earlier versions wrote such keys into the scenario of every run."""
+    """Whether this is the key of a removed feature, turned off.
+
+    Earlier versions wrote such keys into the scenario of every run.
+    """
     if key in ("transfer", "subjects", "root_fraction", "relevance"):
         return not value
     if key == "neighbour" and isinstance(value, dict):
         return value.get("emulated") is False
     if key == "changed_answers" and value is not None:
-        raise msgspec.ValidationError("goals.changed_answers is gone; give --degrade, or name techniques in lossy.always")
-    return key in ("changed_answers", "difficulty", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
+        raise msgspec.ValidationError(
+            "goals.changed_answers is gone; give --degrade, or name techniques in lossy.always"
+        )
+
+    return key in (
+        "changed_answers",
+        "difficulty",
+        "handover",
+        "distribute",
+        "model_memory_bytes",
+    ) and (value is False or value is None)
 
 
-COMPARISONS: dict[str, Callable[[float, float], bool]] = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}
+COMPARISONS: dict[str, Callable[[float, float], bool]] = {
+    ">=": operator.ge,
+    ">": operator.gt,
+    "<=": operator.le,
+    "<": operator.lt,
+}
 
 
 def list_bounds(limits: msgspec.Meta) -> list[tuple[str, float]]:
-    """(sign, bound) for each end of a range.  The largest float stands for any finite number."""
+    """(sign, bound) for each end of a range. The largest float stands for any finite number."""
     ends = zip(COMPARISONS, (limits.ge, limits.gt, limits.le, limits.lt), strict=True)
     return [(sign, bound) for sign, bound in ends if bound is not None]
 
 
 def format_range(limits: msgspec.Meta) -> str:
     """A range in words: `>= 1 and <= 64`."""
-    return " and ".join(f"{sign} {bound:g}" for sign, bound in list_bounds(limits) if abs(bound) < sys.float_info.max)
+    return " and ".join(
+        f"{sign} {bound:g}"
+        for sign, bound in list_bounds(limits)
+        if abs(bound) < sys.float_info.max
+    )
 
 
 def load_toml(path: Path) -> dict[str, Any]:
-    """Read a TOML file. Raises InvalidConfig if it cannot be read or parsed, or contains an infinite number or NaN."""
+    """Read a TOML file.
+
+    Raises InvalidConfig if it cannot be read or parsed, or contains an infinite number or NaN.
+    """
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"), parse_float=_parse_finite)
     except OSError as exc:
@@ -106,14 +162,21 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 
 def parse_setting(setting: str) -> dict[str, Any]:
-    """`a.b=1` as the tables `{"a": {"b": 1}}`. The value is TOML, a number with a unit, or else text. Raises InvalidConfig."""
+    """`a.b=1` as the tables `{"a": {"b": 1}}`.
+
+    The value is TOML, a number with a unit, or else text. Raises InvalidConfig.
+    """
     key, equals, text = setting.partition("=")
     if not equals:
-        raise InvalidConfig(f"a setting has the form KEY=VALUE, like workload.rate_per_s=20, got {setting!r}")
+        raise InvalidConfig(
+            f"a setting has the form KEY=VALUE, like workload.rate_per_s=20, got {setting!r}"
+        )
+
     try:
         value = tomllib.loads(f"value = {text}", parse_float=_parse_finite)["value"]
     except ValueError:
         value = _parse_quantity(key.strip(), text)
+
     first, *inner = key.strip().split(".")
     for name in reversed(inner):
         value = {name: value}
@@ -121,7 +184,10 @@ def parse_setting(setting: str) -> dict[str, Any]:
 
 
 def _parse_quantity(key: str, text: str) -> float | str:
-    """`300ms` as 0.3 for a key in seconds, and `99%` as 0.99. Other texts stay. Raises InvalidConfig for a unit of another kind."""
+    """`300ms` as 0.3 for a key in seconds, and `99%` as 0.99.
+
+    Other texts stay. Raises InvalidConfig for a unit of another kind.
+    """
     quantity = re.fullmatch(r"(\d{1,18}(?:\.\d+)?) ?(\D+)", text)
     if quantity is None:
         return text
@@ -160,6 +226,7 @@ def locate_files(config: S, folder: Path) -> S:
             continue
         if located is not value:
             changes[field.name] = located
+
     if changes:
         return replace(config, **changes)
     return config
@@ -178,7 +245,11 @@ def list_named_files(config: msgspec.Struct) -> Iterator[str]:
 
 
 def _are_structs(value: object) -> bool:
-    return isinstance(value, dict) and bool(value) and all(isinstance(each, msgspec.Struct) for each in value.values())
+    return (
+        isinstance(value, dict)
+        and bool(value)
+        and all(isinstance(each, msgspec.Struct) for each in value.values())
+    )
 
 
 def locate_named(name_or_path: str, folder: Path) -> str:
@@ -201,8 +272,14 @@ def _list_ranged_fields(kind: type[msgspec.Struct]) -> list[tuple[str, msgspec.M
     """(name, range) of the fields that hold one number, or None."""
     found = []
     for field in msgspec.structs.fields(kind):
-        for member in get_args(field.type) if get_origin(field.type) in (Union, UnionType) else (field.type,):
-            found += [(field.name, limits) for limits in getattr(member, "__metadata__", ()) if list_bounds(limits)]
+        for member in (
+            get_args(field.type) if get_origin(field.type) in (Union, UnionType) else (field.type,)
+        ):
+            found += [
+                (field.name, limits)
+                for limits in getattr(member, "__metadata__", ())
+                if list_bounds(limits)
+            ]
     return found
 
 
@@ -217,27 +294,50 @@ def _describe_value(message: str, data: Any) -> str:
 
 
 def _describe_allowed(message: str, kind: Any) -> str:
-    """For an error about an unknown or missing key or an invalid value, a hint that lists the allowed keys or values; else empty."""
-    if not any(words in message for words in ("unknown field", "missing required field", "Invalid enum value", "Invalid value")):
+    """For an error about an unknown or missing key or an invalid value, a hint that lists the
+    allowed keys or values; else empty.
+    """
+    if not any(
+        words in message
+        for words in (
+            "unknown field",
+            "missing required field",
+            "Invalid enum value",
+            "Invalid value",
+        )
+    ):
         return ""
-    paths = {name: f"{table}.{name}" for table, inner in reversed(_map_fields(kind).items()) for name in _map_fields(inner)}
-    # msgspec ends a message with the place, as in "- at `$.topology.edge`". The loop follows it to the type of that field.
+
+    paths = {
+        name: f"{table}.{name}"
+        for table, inner in reversed(_map_fields(kind).items())
+        for name in _map_fields(inner)
+    }
+
+    # msgspec ends a message with the place, as in "- at `$.topology.edge`". The loop follows it to
+    # the type of that field.
     place = message.rsplit("- at `$", 1)[1].rstrip("`") if "- at `$" in message else ""
     parent = None
     for name in [part for part in place.split(".") if part]:
         parent = kind
         kind = _map_fields(kind).get(name.split("[")[0])
+
     if "Invalid value" in message:  # of the field that chooses among several structs
         names = _list_tags(parent, place.rpartition(".")[2])
     else:
         names = _list_literals(kind) if "enum value" in message else list(_map_fields(kind))
     if not names:
         return ""
+
     # The first quoted word of the message is the wrong key or value.
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
     similar = ""
     if wrong is not None and "missing" not in message:
-        similar = find_similar_name(wrong[1], [*names, *paths]) if wrong[1] else find_similar_name(wrong[2] or "", names)
+        similar = (
+            find_similar_name(wrong[1], [*names, *paths])
+            if wrong[1]
+            else find_similar_name(wrong[2] or "", names)
+        )
         if similar not in names:  # a key of another table
             similar = paths.get(similar, "")
     return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"
@@ -245,7 +345,12 @@ def _describe_allowed(message: str, kind: Any) -> str:
 
 def _list_literals(kind: Any) -> list[str]:
     """The values of a Literal, or of an optional one."""
-    return [str(value) for member in (*_list_members(kind), kind) for value in get_args(member) if get_origin(member) is Literal]
+    return [
+        str(value)
+        for member in (*_list_members(kind), kind)
+        for value in get_args(member)
+        if get_origin(member) is Literal
+    ]
 
 
 def _list_tags(kind: Any, field: str) -> list[str]:
@@ -256,11 +361,19 @@ def _list_tags(kind: Any, field: str) -> list[str]:
 
 def _map_fields(kind: Any) -> dict[str, Any]:
     """Name in a file -> type, for the fields of a struct or of a union's structs."""
-    return {field.encode_name: field.type for struct in _list_structs(kind) for field in msgspec.structs.fields(struct)}
+    return {
+        field.encode_name: field.type
+        for struct in _list_structs(kind)
+        for field in msgspec.structs.fields(struct)
+    }
 
 
 def _list_structs(kind: Any) -> list[type[msgspec.Struct]]:
-    return [member for member in _list_members(kind) if isinstance(member, type) and issubclass(member, msgspec.Struct)]
+    return [
+        member
+        for member in _list_members(kind)
+        if isinstance(member, type) and issubclass(member, msgspec.Struct)
+    ]
 
 
 def _list_members(kind: Any) -> tuple[Any, ...]:

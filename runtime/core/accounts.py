@@ -1,12 +1,15 @@
 """The accounts with which a device turns its goals into prices, by dual ascent.
 
-Each goal has a debt, which grows with every miss, byte or joule, and shrinks at the rate that the goal allows.  The price rises
-exponentially with the debt, so it settles where the device keeps that rate.  Prices are multiples of the cost of a miss.
+Each goal has a debt, which grows with every miss, byte or joule, and shrinks at the rate that the
+goal allows. The price rises exponentially with the debt, so it settles where the device keeps that
+rate. Prices are multiples of the cost of a miss.
 
-A budget holds for a period that begins at any time: spending stops when the last period has used it up.  So that the first period is
-not spent at once, the time before it counts as spent evenly.  A device that must be in time keeps a reserve for when it misses deadlines.
+A budget holds for a period that begins at any time: spending stops when the last period has used it
+up. So that the first period is not spent at once, the time before it counts as spent evenly. A
+device that must be in time keeps a reserve for when it misses deadlines.
 
-Source: Neely, Stochastic Network Optimization, 2010, chapter 4 (virtual queues).  The compiled simulator compiles this module.
+Source: Neely, Stochastic Network Optimization, 2010, chapter 4 (virtual queues). The compiled
+simulator compiles this module.
 """
 
 from __future__ import annotations
@@ -27,29 +30,42 @@ Over the `LAST_SHARE` of the budget before that point, the price rises to its ma
 STEADY_PACE, CAREFUL_PACE, RESERVE_PACE = 0.9, 0.75, 6.0
 """The rates at which debt is paid off, in budgets per period.
 
-`STEADY_PACE` applies without the goal `in_time`, and `CAREFUL_PACE` with it.
-At the highest price of a miss, `RESERVE_PACE` times the budget's reserve is added to `CAREFUL_PACE`.
+`STEADY_PACE` applies without the goal `in_time`, and `CAREFUL_PACE` with it. At the highest price
+of a miss, `RESERVE_PACE` times the budget's reserve is added to `CAREFUL_PACE`.
 """
 MOST_DEBT = 0.04
 """The debt at which a price reaches its maximum, as a share of the budget."""
 BYTE_PRICE, BYTE_RANGE = 1e-9, 1e7
 """A byte costs `BYTE_PRICE` times (`BYTE_RANGE` ** d - 1), for a relative debt d in 0..1."""
 JOULE_RANGE = 100.0
-"""The same range for a joule.  At its top, the energy of a request costs as much as a miss.  Above that, a device would prefer to miss."""
+"""The same range for a joule.
+
+At its top, the energy of a request costs as much as a miss. Above that, a device would prefer to
+miss.
+"""
 NEW_SHARE = 0.01
 """The weight of the newest request in the mean energy of a request."""
 LEAST_JOULES = 1e-9
-"""Joules have no price while the mean energy of a request is below this, as before the first request."""
+"""Joules have no price while the mean energy of a request is below this, as before the first
+request.
+"""
 AIMED_MISSES = 0.25
 """A device aims at this share of the allowed misses, because they come in bursts."""
 MOST_MISSES, MISS_RANGE = 20.0, 100.0
-"""`MOST_MISSES` is the largest debt, in misses.  At that debt, a miss costs `MISS_RANGE` times its usual cost."""
+"""`MOST_MISSES` is the largest debt, in misses.
+
+At that debt, a miss costs `MISS_RANGE` times its usual cost.
+"""
 HIGH_DEBT = 0.9
-"""A goal is at risk once its debt reaches this share of the maximum.  The goal `in_time` must also have used half of its misses."""
+"""A goal is at risk once its debt reaches this share of the maximum.
+
+The goal `in_time` must also have used half of its misses.
+"""
 HEARTBEAT_BYTES = 1300.0
 """The modelled traffic of a ping with its response."""
 CONTROL_SHARE = 0.025
-"""Heartbeats, probes, reports and the requests in reports each get about this share of the traffic."""
+"""Heartbeats, probes, reports and the requests in reports each get about this share of the traffic.
+"""
 
 
 @dataclass(slots=True)
@@ -57,13 +73,15 @@ class Window:
     """A sum over the last period, and at most two slots more."""
 
     total: float = 0.0
-    slots: Annotated[list[float], NUM_SLOTS + 2] = field(default_factory=lambda: [0.0] * (NUM_SLOTS + 2))
-    """The sum in each slot, newest first.  The oldest slot fades while the newest fills."""
+    slots: Annotated[list[float], NUM_SLOTS + 2] = field(
+        default_factory=lambda: [0.0] * (NUM_SLOTS + 2)
+    )
+    """The sum in each slot, newest first. The oldest slot fades while the newest fills."""
 
 
 @dataclass(slots=True)
 class Budget:
-    """The account of bytes or joules.  A limit of 0 stands for none."""
+    """The account of bytes or joules. A limit of 0 stands for none."""
 
     limit: float = 0.0
     debt: float = 0.0
@@ -90,20 +108,30 @@ class Accounts:
     """The recent mean energy of a computed response; 0 before the first one."""
     responses: Window = field(default_factory=Window)
     degraded: Window = field(default_factory=Window)
-    """The degraded ones among the responses.  Both are counted while graceful degradation is on."""
+    """The degraded ones among the responses. Both are counted while graceful degradation is on."""
 
 
 def is_sound(accounts: Accounts) -> bool:
     """Whether accounts from a file have windows of the right length, and shares between 0 and 1."""
     counts = (accounts.requests, accounts.misses, accounts.responses, accounts.degraded)
     windows = (*counts, accounts.traffic.spent, accounts.energy.spent)
-    shares = (accounts.slot_left, accounts.miss_debt / MOST_MISSES, accounts.traffic.unknown_share, accounts.energy.unknown_share)
-    has_slots = accounts.slot_left > 0 and all(len(window.slots) == NUM_SLOTS + 2 for window in windows)
+    shares = (
+        accounts.slot_left,
+        accounts.miss_debt / MOST_MISSES,
+        accounts.traffic.unknown_share,
+        accounts.energy.unknown_share,
+    )
+    has_slots = accounts.slot_left > 0 and all(
+        len(window.slots) == NUM_SLOTS + 2 for window in windows
+    )
     return has_slots and all(0 <= share <= 1 for share in shares)
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
-    """Set the goals of the accounts, and return the accounts.  They are restarted only if the length of the period changes."""
+    """Set the goals of the accounts, and return the accounts.
+
+    They are restarted only if the length of the period changes.
+    """
     if goals.period_s != accounts.period_s:
         restart(accounts)
     accounts.period_s = goals.period_s
@@ -139,7 +167,7 @@ def advance(accounts: Accounts, duration_s: float) -> None:
 
 
 def _fade(window: Window, share: float) -> None:
-    """Take a share from the oldest slot.  If that is all of it, a new slot begins."""
+    """Take a share from the oldest slot. If that is all of it, a new slot begins."""
     slots = window.slots
     window.total = max(0.0, window.total - share * slots[-1])
     slots[-1] *= 1 - share
@@ -160,22 +188,30 @@ def _pay_off(accounts: Accounts, budget: Budget, share: float) -> None:
     if not budget.limit:
         budget.unknown_share = min(1.0, budget.unknown_share + share)
         return
+
     pace = STEADY_PACE
     if accounts.in_time:
-        pace = CAREFUL_PACE + RESERVE_PACE * measure_reserve(budget) * (accounts.miss_debt / MOST_MISSES) ** 2
+        pace = (
+            CAREFUL_PACE
+            + RESERVE_PACE * measure_reserve(budget) * (accounts.miss_debt / MOST_MISSES) ** 2
+        )
+
     budget.debt = max(0.0, min(budget.debt, MOST_DEBT * budget.limit) - pace * share * budget.limit)
     budget.unknown_share = max(0.0, budget.unknown_share - share)
 
 
 def spend(budget: Budget, amount: float) -> None:
-    """Charge an amount.  A negative one corrects an estimate."""
+    """Charge an amount. A negative one corrects an estimate."""
     if budget.limit:
         budget.debt = max(0.0, budget.debt + amount)
         _add(budget.spent, amount)
 
 
 def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
-    """Charge the energy of a request that has ended, without heartbeats.  `is_computed`: it got a response that was not reused."""
+    """Charge the energy of a request that has ended, without heartbeats.
+
+    `is_computed`: it got a response that was not reused.
+    """
     spend(accounts.energy, joules)
     if is_computed:
         share = NEW_SHARE if accounts.request_joules else 1.0
@@ -200,15 +236,20 @@ def count_response(accounts: Accounts, is_degraded: bool) -> None:
 def measure_reserve(budget: Budget) -> float:
     """The share of a budget that could be spent at once."""
     # The part of the period in which nothing was counted is taken as spent at `STEADY_PACE`.
-    return max(0.0, USABLE_SHARE - STEADY_PACE * budget.unknown_share - budget.spent.total / budget.limit)
+    return max(
+        0.0, USABLE_SHARE - STEADY_PACE * budget.unknown_share - budget.spent.total / budget.limit
+    )
 
 
 def measure_debt(budget: Budget) -> float:
     """The relative debt of a budget, which sets its price: 0 for no price, 1 for the highest."""
     if not budget.limit:
         return 0.0
-    # The first term rises if the device spends too fast.  The second rises from 0 to 1 while the `LAST_SHARE` is spent.
-    return min(max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0)
+    # The first term rises if the device spends too fast. The second rises from 0 to 1 while the
+    # `LAST_SHARE` is spent.
+    return min(
+        max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0
+    )
 
 
 def is_used_up(budget: Budget) -> bool:
@@ -221,12 +262,18 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
     miss_factor = MISS_RANGE ** (accounts.miss_debt / MOST_MISSES) if accounts.in_time else 1.0
     per_byte = BYTE_PRICE * (BYTE_RANGE ** measure_debt(accounts.traffic) - 1)
     per_request = miss_factor * (JOULE_RANGE ** measure_debt(accounts.energy) - 1) / JOULE_RANGE
-    per_joule = per_request / accounts.request_joules if accounts.request_joules > LEAST_JOULES else 0.0
+    per_joule = (
+        per_request / accounts.request_joules if accounts.request_joules > LEAST_JOULES else 0.0
+    )
     return miss_factor - 1, per_byte, min(per_joule, MAX_PRICE)
 
 
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
-    """The time in which one kind of control message may send `num_bytes`, given its share of the traffic budget; 0 without a budget."""
+    """The time in which one kind of control message may send `num_bytes`, given its share of the
+    traffic budget.
+
+    The result is 0 without a budget.
+    """
     limit = accounts.traffic.limit
     if limit:
         return num_bytes * accounts.period_s / (CONTROL_SHARE * limit)
@@ -242,20 +289,41 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
         views.append(GoalView("in_time", "met", target, 1.0, per_miss, has_data=False))
     elif accounts.in_time:
         share = max(0.0, round(float(1 - accounts.misses.total / accounts.requests.total), 12))
-        # A device that has used at most half of its allowed misses meets the goal, whatever its debt is.
-        state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
+        # A device that has used at most half of its allowed misses meets the goal, whatever its
+        # debt is.
+        state = (
+            "met"
+            if share >= (1 + accounts.in_time) / 2
+            else _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
+        )
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:
-        views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "it has spent too fast, so requests stay on the device"))
+        views.append(
+            _view_budget(
+                "traffic_bytes",
+                accounts.traffic,
+                per_byte,
+                "it has spent too fast, so requests stay on the device",
+            )
+        )
     if accounts.energy.limit:
-        views.append(_view_budget("energy_joules", accounts.energy, per_joule, "it has spent too fast, and refuses requests"))
+        views.append(
+            _view_budget(
+                "energy_joules",
+                accounts.energy,
+                per_joule,
+                "it has spent too fast, and refuses requests",
+            )
+        )
     return views
 
 
 def _view_budget(name: GoalName, budget: Budget, price: float, if_used_up: str) -> GoalView:
     spent = max(0.0, float(budget.spent.total))
     state = _judge(spent > budget.limit, measure_debt(budget))
-    return GoalView(name, state, float(budget.limit), spent, price, if_used_up if is_used_up(budget) else "")
+    return GoalView(
+        name, state, float(budget.limit), spent, price, if_used_up if is_used_up(budget) else ""
+    )
 
 
 def _judge(is_failing: bool, debt_share: float) -> GoalState:

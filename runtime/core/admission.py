@@ -1,13 +1,15 @@
-"""Admission control: the rule by which nodes refuse requests that they do not expect to be answered in time.
+"""Admission control: the rule by which nodes refuse requests that they do not expect to be answered
+in time.
 
-    slack    time until the deadline, minus the least time that the request needs: computations, links there and back
+    slack    time until the deadline, minus the least time that the request needs: computations,
+             links there and back
     refuse   if the request would wait longer than USABLE_SLACK of its slack
 
-Each node applies the rule to its own queue, whose state it knows. It assumes that the request waits nowhere else. So a
-request that waits nowhere is refused only if it cannot be on time at all.
+Each node applies the rule to its own queue, whose state it knows. It assumes that the request waits
+nowhere else. So a request that waits nowhere is refused only if it cannot be on time at all.
 
-Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many responses would be late.
-The simulators use the same rule.
+Without a reserve, an overloaded node would plan to answer every request just before its deadline,
+and many responses would be late. The simulators use the same rule.
 """
 
 from __future__ import annotations
@@ -21,13 +23,20 @@ from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.inference.tenancy import Refusal
 
 USABLE_SLACK = 0.9
-"""Part of its slack that a request may wait. The rest is for durations that are longer than expected."""
+"""Part of its slack that a request may wait.
+
+The rest is for durations that are longer than expected.
+"""
 CURRENT_S = 1.0
-"""Measured durations older than this are no reason to refuse a request. So a node that refuses everything tries again."""
+"""Measured durations older than this are no reason to refuse a request.
+
+So a node that refuses everything tries again.
+"""
 SMOOTHING = 0.2
 """Weight of the latest computation in the slowdown."""
 STALL_S = 0.05
-"""A delay up to this long counts as a stall of the host, and not as a sign that the host is slow."""
+"""A delay up to this long counts as a stall of the host, and not as a sign that the host is slow.
+"""
 ROUNDING_S = 1e-9
 """Differences up to this are rounding errors."""
 
@@ -35,37 +44,64 @@ Seconds = TypeVar("Seconds", float, np.ndarray)
 
 
 def compute_max_wait_s(slack_s: Seconds) -> Seconds:
-    """The longest time for which a request with this slack may wait; negative if it cannot be on time."""
+    """The longest time for which a request with this slack may wait; negative if it cannot be on
+    time.
+    """
     return USABLE_SLACK * slack_s + ROUNDING_S
 
 
 def fits_queue(estimate: Estimate, due_at_s: float, at_s: float) -> bool:
-    """Whether the rule admits an attempt that ends on this node, even with its expected duration in place of its least one."""
-    return estimate.expected_at_s - estimate.local_s - at_s <= compute_max_wait_s(due_at_s - estimate.local_s - at_s)
+    """Whether the rule admits an attempt that ends on this node, even with its expected duration in
+    place of its least one.
+    """
+    return estimate.expected_at_s - estimate.local_s - at_s <= compute_max_wait_s(
+        due_at_s - estimate.local_s - at_s
+    )
 
 
 def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:
-    """Refuse a request that would wait `wait_s` and then need `needed_s`, if its deadline is in `left_s`. None if it may wait."""
+    """Refuse a request that would wait `wait_s` and then need `needed_s`, if its deadline is in
+    `left_s`.
+
+    None if it may wait.
+    """
     if wait_s <= compute_max_wait_s(left_s - needed_s):
         return None
     if needed_s > left_s:
-        return Refusal(reason="deadline", message=f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g} s")
-    text = f"the request would wait {wait_s:.3g} s and then need {needed_s:.3g} s, too long for a deadline in {left_s:.3g} s"
+        return Refusal(
+            reason="deadline",
+            message=(
+                f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g}"
+                " s"
+            ),
+        )
+
+    text = (
+        f"the request would wait {wait_s:.3g} s and then need {needed_s:.3g} s, too long for a"
+        f" deadline in {left_s:.3g} s"
+    )
     return Refusal(reason="wait", message=text)
 
 
 class SlowdownEstimate:
-    """The duration of a node's computations relative to their expected duration: a smoothed average.
+    """The duration of a node's computations relative to their expected duration: a smoothed
+    average.
 
-    Expected durations were measured on the host that built the model. Other hosts, and busy ones, take another time.
+    Expected durations were measured on the host that built the model. Other hosts, and busy ones,
+    take another time.
     """
 
     def __init__(self, is_fixed: bool = True) -> None:
-        """`is_fixed`: whether computations take the expected time unless a measurement says otherwise, as on emulated tiers."""
+        """`is_fixed`: whether computations take the expected time unless a measurement says
+        otherwise, as on emulated tiers.
+        """
         self._is_fixed = is_fixed
         self._value = self._latest = 1.0
         self.deviation = 0.0
-        """Mean deviation of the computations from the average, as a share of it. A wait has this reserve for the running job."""
+        """Mean deviation of the computations from the average, as a share of it.
+
+        A wait has this reserve for the running job.
+        """
         self._fastest = math.inf
         """The lowest value that `usual` has had."""
         self._measured_at_s = -math.inf
@@ -73,18 +109,23 @@ class SlowdownEstimate:
         """The slowdown without a recent computation."""
 
     def assume(self, slowdown: float) -> None:
-        """Set the usual and the current slowdown to a value that the node has measured over a longer time."""
+        """Set the usual and the current slowdown to a value that the node has measured over a
+        longer time.
+        """
         self.usual = self._value = slowdown
         self._fastest = min(self._fastest, slowdown)
 
     def add(self, took_s: float, expected_s: float, at_s: float) -> None:
-        """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then.
+        """Add a computation that ended at `at_s`.
+
+        A very long one counts as twice the average, because hosts stall now and then.
 
         A very short one shows at once that a slow node has recovered.
         """
         if expected_s > 0:
             self._latest = took_s / expected_s
-            # Jump to a slowdown of under half the average, but not below the best usual slowdown. Before `assume`, there is no jump.
+            # Jump to a slowdown of under half the average, but not below the best usual slowdown.
+            # Before `assume`, there is no jump.
             if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
                 self._value = recovered
             change = min(self._latest / self._value - 1, 1.0)
@@ -121,7 +162,10 @@ class SlowdownEstimate:
         return 1.0
 
     def estimate_least(self, at_s: float) -> float:
-        """An optimistic estimate of the slowdown, on which refusals may be based; 0 if the slowdown is unknown."""
+        """An optimistic estimate of the slowdown, on which refusals may be based.
+
+        The result is 0 if the slowdown is unknown.
+        """
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)
         return float(self._is_fixed)  # with fixed times, the slowdown is known to be 1

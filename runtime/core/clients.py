@@ -1,8 +1,9 @@
 """The clients of a node, which own requests, episodes and cached responses.
 
-The peer is here the connection from which a message came.  It may forward the requests of several clients, which it tells apart by numbers.
-This node gives each pair of peer and number a number of its own.  That is a part of a request's local id, so ids of clients never collide.
-An episode is a client's sequence of requests with one seed, as in training or an experiment.
+The peer is here the connection from which a message came. It may forward the requests of several
+clients, which it tells apart by numbers. This node gives each pair of peer and number a number of
+its own. That is a part of a request's local id, so ids of clients never collide. An episode is a
+client's sequence of requests with one seed, as in training or an experiment.
 """
 
 from __future__ import annotations
@@ -12,16 +13,24 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 
 MAX_CLIENTS = 1024
-"""Most clients. Each connection is a new client; the one that has been silent for longest is removed first."""
+"""Most clients.
+
+Each connection is a new client; the one that has been silent for longest is removed first.
+"""
 NUM_NUMBERS = 4 * MAX_CLIENTS
-"""Size of the range of client numbers. They are assigned in turn, so a removed client's requests end before its number is reused."""
+"""Size of the range of client numbers.
+
+They are assigned in turn, so a removed client's requests end before its number is reused.
+"""
 PRESENT_S = 10.0
 """A client counts as present for this long after each request."""
 
 
 @dataclass(slots=True)
 class KnownClient:
-    """One client of a node: a session, a device, or a client that another node forwards requests for."""
+    """One client of a node: a session, a device, or a client that another node forwards requests
+    for.
+    """
 
     peer: bytes
     peer_number: int
@@ -65,7 +74,10 @@ class Clients:
 
     def is_alone(self, client: KnownClient, at_s: float) -> bool:
         """Whether no other client is present."""
-        return all(other is client or at_s - other.asked_at_s > PRESENT_S for other in self._by_name.values())
+        return all(
+            other is client or at_s - other.asked_at_s > PRESENT_S
+            for other in self._by_name.values()
+        )
 
     def _add(self, name: tuple[bytes, int]) -> KnownClient:
         if len(self._by_name) == MAX_CLIENTS:
@@ -73,6 +85,8 @@ class Clients:
             del self._by_number[gone.number]
         while self._next in self._by_number:
             self._next = (self._next + 1) % NUM_NUMBERS
-        client = self._by_name[name] = self._by_number[self._next] = KnownClient(*name, number=self._next)
+        client = self._by_name[name] = self._by_number[self._next] = KnownClient(
+            *name, number=self._next
+        )
         self._next = (self._next + 1) % NUM_NUMBERS
         return client

@@ -1,10 +1,13 @@
 """The start of clients' episodes on one node and on the upstream nodes.
 
-    StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the rates of its links up (`begin`)
-    EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and the rates are measured (`reply`)
+    StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the
+                      rates of its links up (`begin`)
+    EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and
+                      the rates are measured (`reply`)
 
-NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the time zero of its episode.
-A guest is a client whose episode must not reset what it shares with other clients.
+NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the
+time zero of its episode. A guest is a client whose episode must not reset what it shares with other
+clients.
 """
 
 from __future__ import annotations
@@ -31,7 +34,10 @@ class _Start:
 
 
 class EpisodeStarts:
-    """Episodes that are being started, at most one per client. A later start replaces an earlier one."""
+    """Episodes that are being started, at most one per client.
+
+    A later start replaces an earlier one.
+    """
 
     def __init__(self, peers: Peers, downstream: Downstream) -> None:
         self._peers = peers
@@ -39,20 +45,30 @@ class EpisodeStarts:
         self._starts: dict[int, _Start] = {}
 
     def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:
-        """Restart the client's emulated links, and forward the start to the node above and to all other reachable peers.
+        """Restart the client's emulated links, and forward the start to the node above and to all
+        other reachable peers.
 
-        Devices that start the same episode together share one measurement of the links, so that a fleet does not fill them with probes.
+        Devices that start the same episode together share one measurement of the links, so that a
+        fleet does not fill them with probes.
         """
         client.epoch_s = at_s + start.starts_in_s
         connections = self._list_onward()
-        is_started_by_other = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
+        is_started_by_other = any(
+            other.message.seed == start.seed
+            for number, other in self._starts.items()
+            if number != client.number
+        )
         passed_on = replace(start, client=client.number)
-        self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
+        self._starts[client.number] = _Start(
+            client, passed_on, {connection.name for connection in connections}
+        )
         if not start.is_guest:
             self._down.forget_jobs()  # the statistics of the recent jobs from the downstream nodes
+
         out: list[Instruction] = [_restart_links(client, start.seed)]
         for connection in connections:
-            if is_started_by_other and not connection.estimate.is_current:  # the other client's probe is still under way
+            # The other client's probe is still under way.
+            if is_started_by_other and not connection.estimate.is_current:
                 connection.forget_transfers(client.number)
                 out.append(connection.send_control(passed_on))
             else:
@@ -61,15 +77,22 @@ class EpisodeStarts:
         return out
 
     def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:
-        """Set the client's emulated links to the time at which its episode goes on, and forward the message like a start."""
+        """Set the client's emulated links to the time at which its episode goes on, and forward the
+        message like a start.
+        """
         client.epoch_s = at_s - resume.elapsed_s
         connections = self._list_onward()
         passed_on = replace(resume, client=client.number)
-        return [_restart_links(client, resume.seed), *(connection.send_control(passed_on) for connection in connections)]
+        return [
+            _restart_links(client, resume.seed),
+            *(connection.send_control(passed_on) for connection in connections),
+        ]
 
     def _list_onward(self) -> list[Connection]:
         connections = [self._peers.up] if self._peers.up is not None else []
-        connections += [peer.connection for peer in self._peers.further if peer.connection.is_reachable]
+        connections += [
+            peer.connection for peer in self._peers.further if peer.connection.is_reachable
+        ]
         return connections
 
     def note_started(self, node: bytes, message: EpisodeStarted) -> None:
@@ -79,13 +102,19 @@ class EpisodeStarts:
             start.awaited.discard(node)
 
     def change_edge(self, former: bytes, at_s: float) -> list[Instruction]:
-        """Send the pending episode starts to the device's new edge, and wait for it in place of the former edge."""
+        """Send the pending episode starts to the device's new edge, and wait for it in place of the
+        former edge.
+        """
         up = self._peers.up
         assert up is not None, "a device with edges has a connection"
         out: list[Instruction] = []
         for start in self._starts.values():
             start.awaited = start.awaited - {former} | {up.name}
-            out.append(up.send_control(replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
+            out.append(
+                up.send_control(
+                    replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))
+                )
+            )
         return out
 
     def note_lost(self, node: bytes) -> None:
@@ -94,19 +123,34 @@ class EpisodeStarts:
             start.awaited.discard(node)
 
     def answer(self) -> list[Instruction]:
-        """EpisodeStarted for each client whose episode all nodes have started, once the upward links have been measured again."""
-        if not self._starts or (self._peers.up is not None and not self._peers.up.estimate.is_current):
+        """EpisodeStarted for each client whose episode all nodes have started, once the upward
+        links have been measured again.
+        """
+        if not self._starts or (
+            self._peers.up is not None and not self._peers.up.estimate.is_current
+        ):
             return []
-        if any(peer.connection.is_reachable and not peer.connection.estimate.is_current for peer in self._peers.further):
+        if any(
+            peer.connection.is_reachable and not peer.connection.estimate.is_current
+            for peer in self._peers.further
+        ):
             return []
+
         ready = [start for start in self._starts.values() if not start.awaited]
         for start in ready:
             del self._starts[start.client.number]
+
         return [
-            Send(target="down", peer=start.client.peer, message=EpisodeStarted(seed=start.message.seed, client=start.client.peer_number))
+            Send(
+                target="down",
+                peer=start.client.peer,
+                message=EpisodeStarted(seed=start.message.seed, client=start.client.peer_number),
+            )
             for start in ready
         ]
 
 
 def _restart_links(client: KnownClient, seed: int) -> RestartLinks:
-    return RestartLinks(client=client.number, seed=seed, zero_s=client.epoch_s, downstream=client.peer)
+    return RestartLinks(
+        client=client.number, seed=seed, zero_s=client.epoch_s, downstream=client.peer
+    )

@@ -1,10 +1,12 @@
 """Events that a node's state machine handles, and the instructions that it returns.
 
-The state machine does no input or output. Its process (runtime/node/process.py) or a simulator passes it events, and performs its
-instructions. A slow instruction ends with an event: Run with Computed, Inspect with Inspected, and LoadRelease with ReleaseLoaded.
-"up" is towards the cloud, and "down" towards the clients. An event's `at_s` is its time on the node's clock.
+The state machine does no input or output. Its process (runtime/node/process.py) or a simulator
+passes it events, and performs its instructions. A slow instruction ends with an event: Run with
+Computed, Inspect with Inspected, and LoadRelease with ReleaseLoaded. "up" is towards the cloud, and
+"down" towards the clients. An event's `at_s` is its time on the node's clock.
 
-`request_id` is always a local id, unique among the requests of all clients of the node (runtime/messages/common.py).
+`request_id` is always a local id, unique among the requests of all clients of the node
+(runtime/messages/common.py).
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class Rejected(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotUnderstood(msgspec.Struct, frozen=True, kw_only=True):
-    """A message arrived from another version of drlctl that this one cannot read, or that cannot read this one."""
+    """A message arrived from another version of drlctl that this one cannot read, or that cannot
+    read this one.
+    """
 
     source: Source
     sender: str
@@ -92,9 +96,14 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Part of that time for decoding the input and encoding the output."""
     error: str = ""
     status: Status = "internal"
-    """With an error: `bad_input` if the input has caused it, and `overload` if this machine has too little memory."""
+    """With an error: `bad_input` if the input has caused it, and `overload` if this machine has too
+    little memory.
+    """
     overran: bool = False
-    """Whether the host took longer than the emulated tier would have. In a batch, it is set only on the first row."""
+    """Whether the host took longer than the emulated tier would have.
+
+    In a batch, it is set only on the first row.
+    """
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
     worker: int = 0
@@ -125,7 +134,10 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
-    """A task for the training thread. Each architecture in runtime/training has its kinds in `tasks.py`."""
+    """A task for the training thread.
+
+    Each architecture in runtime/training has its kinds in `tasks.py`.
+    """
 
     number: int = 0
     """Rises with each task of a node. The result repeats it."""
@@ -155,7 +167,9 @@ class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection to a peer or a controller was opened or closed, or is making progress with an incomplete message."""
+    """A connection to a peer or a controller was opened or closed, or is making progress with an
+    incomplete message.
+    """
 
     source: Source
     change: Literal["opened", "closed", "moving"]
@@ -165,7 +179,10 @@ class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Announced(msgspec.Struct, frozen=True, kw_only=True):
-    """These edges are in the device's keyring, or announced on the local network now. The device need not trust them."""
+    """These edges are in the device's keyring, or announced on the local network now.
+
+    The device need not trust them.
+    """
 
     addresses: tuple[str, ...]
     at_s: float
@@ -189,13 +206,19 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     policies: dict[str, DevicePolicy] = {}
     """By model; empty on edges and clouds."""
     moved_to: str | None = None
-    """Address of the edge that devices should use instead of this one; None if its service has not moved."""
+    """Address of the edge that devices should use instead of this one.
+
+    It is None if its service has not moved.
+    """
     limits: RequestLimits = DEFAULT_LIMITS
     """The limits of a node that starts with this release."""
     needs_restart: bool = False
     """Whether the release gives the node another configuration."""
     error: str = ""
-    """Why the release has failed. A starting device gets the `models` and `policies` that have loaded nonetheless."""
+    """Why the release has failed.
+
+    A starting device gets the `models` and `policies` that have loaded nonetheless.
+    """
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
@@ -209,13 +232,20 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
 
     at_s: float
     memory_bytes: int = 0
-    """Peak resident set size; 0: not read again. The process reads it once a second, so nodes do their slow chores when it is set."""
+    """Peak resident set size; 0: not read again.
+
+    The process reads it once a second, so nodes do their slow chores when it is set.
+    """
     providers: dict[str, tuple[str, ...]] | None = None
-    """`model/variant` -> the execution providers of ONNX Runtime that compute it; None: not read again."""
+    """`model/variant` -> the execution providers of ONNX Runtime that compute it; None: not read
+    again.
+    """
     speeds: dict[str, Speed] | None = None
     """Version of a model -> the node's measured speed; None: not read again."""
     traffic_bytes: int = 0
-    """Total bytes that the process has exchanged with the nodes above and the controller; 0: not read again."""
+    """Total bytes that the process has exchanged with the nodes above and the controller; 0: not
+    read again.
+    """
     condition: Condition | None = None
     """The node's health, as far as the process knows it; None: not read again."""
     is_sick: bool | None = None
@@ -251,7 +281,8 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
     request_id: int = -1
     """Local id of the request or transfer that the message belongs to; -1 for none.
 
-    Messages that are still on an emulated link are dropped when the client of their request starts an episode.
+    Messages that are still on an emulated link are dropped when the client of their request starts
+    an episode.
     """
     num_bytes: int = 0
     """Size of a payload for another node, on the wire."""
@@ -265,7 +296,9 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Compute a segment: decode its input, run stages [start, stop), which may be empty, and encode the output."""
+    """Compute a segment: decode its input, run stages [start, stop), which may be empty, and encode
+    the output.
+    """
 
     request_id: int
     model: str
@@ -292,7 +325,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""
     scale: float = 1.0
-    """Size of the input relative to the typical one (`Manifest.measure_scale`). It multiplies the reference time."""
+    """Size of the input relative to the typical one (`Manifest.measure_scale`).
+
+    It multiplies the reference time.
+    """
 
     @property
     def rows(self) -> tuple[Run]:
@@ -307,7 +343,10 @@ class CancelRun(msgspec.Struct, frozen=True):
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Inspect an input: compute its fingerprint and its thumbnail, as requested. With neither, read the header of its image file."""
+    """Inspect an input: compute its fingerprint and its thumbnail, as requested.
+
+    With neither, read the header of its image file.
+    """
 
     request_id: int
     payload: Payload
@@ -328,18 +367,34 @@ class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     rows: tuple[Run, ...]
     fixed_fraction: float
-    """Emulated tiers only: share of one run's time that a batch takes only once (`estimate_batch_s`)."""
+    """Emulated tiers only: share of one run's time that a batch takes only once
+    (`estimate_batch_s`).
+    """
 
 
-def fail_job(job: Run | RunBatch | Inspect, status: Status, error: str, at_s: float) -> Computed | ComputedBatch | Inspected:
-    """The result of a job that has failed. A request goes on without its inspection, unless its input is to blame."""
+def fail_job(
+    job: Run | RunBatch | Inspect, status: Status, error: str, at_s: float
+) -> Computed | ComputedBatch | Inspected:
+    """The result of a job that has failed.
+
+    A request goes on without its inspection, unless its input is to blame.
+    """
     times: dict[str, Any] = dict.fromkeys(("started_at_s", "finished_at_s", "at_s"), at_s)
     if isinstance(job, Inspect):
         if status == "bad_input":
             return Inspected(request_id=job.request_id, payload=job.payload, error=error, **times)
         return Inspected(request_id=job.request_id, payload=job.payload, is_skipped=True, **times)
+
     rows = tuple(
-        Computed(request_id=row.request_id, payload=NO_PAYLOAD, exit=None, error=error, status=status, worker=row.worker, **times)
+        Computed(
+            request_id=row.request_id,
+            payload=NO_PAYLOAD,
+            exit=None,
+            error=error,
+            status=status,
+            worker=row.worker,
+            **times,
+        )
         for row in job.rows
     )
     return rows[0] if isinstance(job, Run) else ComputedBatch(rows=rows, at_s=at_s)
@@ -382,7 +437,10 @@ class Connect(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
-    """A client starts an episode. Emulated links drop the messages of its requests, and follow the traces of the seed."""
+    """A client starts an episode.
+
+    Emulated links drop the messages of its requests, and follow the traces of the seed.
+    """
 
     client: int
     seed: int

@@ -1,7 +1,9 @@
 """The latency estimate of an attempt, and the dispatcher's rules that follow from it.
 
-These are pure functions, which the compiled simulator compiles too. runtime/core/estimator.py collects their arguments.
-The constants were chosen with `python -m benchmarks.serving.busy_site.simulated`, on other seeds than those of the published results.
+These are pure functions, which the compiled simulator compiles too. runtime/core/estimator.py
+collects their arguments. The constants were chosen with
+`python -m benchmarks.serving.busy_site.simulated`, on other seeds than those of the published
+results.
 """
 
 from __future__ import annotations
@@ -10,9 +12,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 SAFETY, SAFETY_SHARE = 1.15, 0.1
-"""An attempt is safe if it is on time with this factor on its latency, and also with this share of its deadline to spare."""
+"""An attempt is safe if it is on time with this factor on its latency, and also with this share of
+its deadline to spare.
+"""
 LEAD_S = 0.02
-"""A server or link gets its next attempt this long before it would run out of work, to cover the handling of messages."""
+"""A server or link gets its next attempt this long before it would run out of work, to cover the
+handling of messages.
+"""
 MAX_WINDOW = 256
 """Most attempts in flight to a server, however small they are."""
 STALL_S = 0.2
@@ -30,7 +36,10 @@ class Estimate:
     expected_at_s: float = 0.0
     """When its response will be here."""
     least_s: float = 0.0
-    """Its latency with empty queues. Stale measurements count as 0, so that a machine or link that has recovered is tried again."""
+    """Its latency with empty queues.
+
+    Stale measurements count as 0, so that a machine or link that has recovered is tried again.
+    """
     local_s: float = 0.0
     """The expected time of this node's own stages."""
     remainder_s: float = 0.0
@@ -54,29 +63,42 @@ class Estimate:
     window_share: float = 0.0
     """The share of its last server's credits that it takes."""
     surplus_s: float = 0.0
-    """The part of its wait for that server, or for the downlink, which is not needed to keep it busy."""
+    """The part of its wait for that server, or for the downlink, which is not needed to keep it
+    busy.
+    """
 
 
 def estimate_done_s(ready_s: float, backlog_s: float, work_s: float) -> float:
-    """When a machine or link with this backlog has done work that reaches it in `ready_s`. Without work, there is no wait."""
+    """When a machine or link with this backlog has done work that reaches it in `ready_s`.
+
+    Without work, there is no wait.
+    """
     if work_s:
         return max(ready_s, backlog_s) + work_s
     return ready_s
 
 
-def compute_window_share(load_s: float, work_s: float, way_s: float, others_s: float, num_others: int) -> float:
-    """The share of a server's credits that an attempt takes. The server has a credit left while the shares add up to less than 1.
+def compute_window_share(
+    load_s: float, work_s: float, way_s: float, others_s: float, num_others: int
+) -> float:
+    """The share of a server's credits that an attempt takes.
 
-    The window lets each worker compute one attempt, while just enough others are on their way to follow without a gap.
-    `load_s`: what the attempt adds to the backlog. `work_s`: its compute time. `way_s`: the time there and back.
-    `others_s`: the backlog of other users, which the window must bridge too. It is divided among the `num_others` other devices and
-    this one, because their windows would otherwise inflate each other. Source: Cho et al., Breakwater, OSDI 2020.
+    The server has a credit left while the shares add up to less than 1.
+
+    The window lets each worker compute one attempt, while just enough others are on their way to
+    follow without a gap.
+    `load_s`: what the attempt adds to the backlog. `work_s`: its compute time. `way_s`: the time
+    there and back.
+    `others_s`: the backlog of other users, which the window must bridge too. It is divided among
+    the `num_others` other devices and this one, because their windows would otherwise inflate each
+    other. Source: Cho et al., Breakwater, OSDI 2020.
     """
     return max(load_s / (work_s + way_s + LEAD_S + others_s / (1 + num_others)), 1 / MAX_WINDOW)
 
 
 def compute_surplus_s(wait_s: float, work_s: float, busy_s: float) -> float:
-    """The part of a wait that does not raise a server's throughput; negative if it may run out of work.
+    """The part of a wait that does not raise a server's throughput; negative if it may run out of
+    work.
 
     A job takes `work_s` alone, and `busy_s` beside other jobs and in a full batch.
     """
@@ -84,22 +106,33 @@ def compute_surplus_s(wait_s: float, work_s: float, busy_s: float) -> float:
 
 
 def is_safe(latency_s: float, left_s: float, deadline_s: float) -> bool:
-    """Whether an attempt is on time even if the estimate is somewhat off. `deadline_s`: the time that its request had at first."""
+    """Whether an attempt is on time even if the estimate is somewhat off.
+
+    `deadline_s`: the time that its request had at first.
+    """
     return max(SAFETY * latency_s, latency_s + SAFETY_SHARE * deadline_s) <= left_s
 
 
-def is_device_fast_enough(latency_s: float, left_s: float, deadline_s: float, has_server: bool) -> bool:
-    """Whether a device's credit counts for a request. In an outage, a device that is never safe tries whatever may be on time."""
+def is_device_fast_enough(
+    latency_s: float, left_s: float, deadline_s: float, has_server: bool
+) -> bool:
+    """Whether a device's credit counts for a request.
+
+    In an outage, a device that is never safe tries whatever may be on time.
+    """
     if has_server or is_safe(latency_s, deadline_s, deadline_s):
         return is_safe(latency_s, left_s, deadline_s)
     return latency_s <= left_s
 
 
-def choose_hedge_at_s(expected_at_s: float, backup_s: float, due_at_s: float, is_doubtful: bool, at_s: float) -> float:
+def choose_hedge_at_s(
+    expected_at_s: float, backup_s: float, due_at_s: float, is_doubtful: bool, at_s: float
+) -> float:
     """When an attempt on a server counts as at risk, so that its request may get another.
 
     That is halfway between its expected response and the last moment for a backup on the device.
-    `is_doubtful`: whether the server has been silent since the device was idle. Source: Dean and Barroso, The tail at scale, CACM 2013.
+    `is_doubtful`: whether the server has been silent since the device was idle. Source: Dean and
+    Barroso, The tail at scale, CACM 2013.
     """
     latest_at_s = due_at_s - BACKUP_RESERVE * backup_s
     if expected_at_s < latest_at_s:
@@ -110,7 +143,10 @@ def choose_hedge_at_s(expected_at_s: float, backup_s: float, due_at_s: float, is
 
 
 def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
-    """Index of the first backup that needs at most half of the time left, else of the fastest. Other requests may be at risk too."""
+    """Index of the first backup that needs at most half of the time left, else of the fastest.
+
+    Other requests may be at risk too.
+    """
     for index in range(len(times_s)):
         if wait_s + times_s[index] <= left_s / 2:
             return index

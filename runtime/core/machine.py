@@ -1,11 +1,14 @@
 """The state machine that every node has: its parts, and which of them handles an event.
 
-Requests pass through the pipeline (pipeline.py). Heartbeats, telemetry and episodes are here, and features plug in (plugins.py).
-The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests, answers them, and empties `out`.
+Requests pass through the pipeline (pipeline.py). Heartbeats, telemetry and episodes are here, and
+features plug in (plugins.py). The owner of the machine, a device (device/machine.py) or a server
+(server.py), accepts requests, answers them, and empties `out`.
 
-`peers` are the upstream nodes. `peers.upstream` is the home edge of a device, or the cloud of an edge, and `peers.up` is the connection to it.
-`peers.further` are a device's other edges in use. `peers.active` are all of these, and former edges that still hold requests.
-`down` keeps track of the downstream nodes. In a message from downstream, `event.peer` is the id of the sender's connection.
+`peers` are the upstream nodes. `peers.upstream` is the home edge of a device, or the cloud of an
+edge, and `peers.up` is the connection to it. `peers.further` are a device's other edges in use.
+`peers.active` are all of these, and former edges that still hold requests. `down` keeps track of
+the downstream nodes. In a message from downstream, `event.peer` is the id of the sender's
+connection.
 """
 
 from __future__ import annotations
@@ -44,10 +47,15 @@ Feature = TypeVar("Feature")
 class NodeMachine:
     """The parts that every node has. It passes each event to the part that handles it."""
 
-    def __init__(self, spec: NodeSpec, models: HostedModels, peers: Peers, downstream: Downstream) -> None:
+    def __init__(
+        self, spec: NodeSpec, models: HostedModels, peers: Peers, downstream: Downstream
+    ) -> None:
         self.spec = spec
         self.throttle_bytes_per_s: int | None = None
-        """The bandwidth that the dashboard has set for the uplink. Used only for the node's status."""
+        """The bandwidth that the dashboard has set for the uplink.
+
+        Used only for the node's status.
+        """
         self.models = models
         self.peers = peers
         self.down = downstream
@@ -65,7 +73,9 @@ class NodeMachine:
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
-        self._own_speeds = messages.NodeTelemetry(tier=spec.tier, cores=spec.cores, time_factor=spec.time_factor)
+        self._own_speeds = messages.NodeTelemetry(
+            tier=spec.tier, cores=spec.cores, time_factor=spec.time_factor
+        )
         """The node's latest speeds and number of workers, in the form of telemetry."""
         self._providers: dict[str, tuple[str, ...]] = {}
         self.episodes = EpisodeStarts(peers, downstream)
@@ -80,7 +90,9 @@ class NodeMachine:
         """Add features. They are called in this order."""
         self._features += features
         self._extensions = [each for each in self._features if isinstance(each, Extension)]
-        self.pipeline.hooks = Hooks([each for each in self._features if isinstance(each, RequestHook)])
+        self.pipeline.hooks = Hooks(
+            [each for each in self._features if isinstance(each, RequestHook)]
+        )
 
     def get_feature(self, kind: type[Feature]) -> Feature:
         """The feature of this class."""
@@ -115,7 +127,9 @@ class NodeMachine:
                 self._on_undelivered(event)
             case events.NotUnderstood():
                 self.counters["malformed"] += 1
-                self.out += self._other_versions.add(event.sender, self._name_sender(event), event.error, event.at_s)
+                self.out += self._other_versions.add(
+                    event.sender, self._name_sender(event), event.error, event.at_s
+                )
             case events.Rejected():
                 self.counters["malformed"] += 1
             case events.Stop():
@@ -128,26 +142,47 @@ class NodeMachine:
         if event.source == "down":
             return event.sender or "a client or a downstream node"
         upstream = "edge" if self.spec.tier == "device" else "cloud"
-        return f"the {upstream if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
+        return (
+            f"the {upstream if event.source == 'up' else event.source} at"
+            f" {split_address(event.sender)[0]}"
+        )
 
     def _handle_from_downstream(self, event: Received) -> None:
         match message := event.message:
             case messages.Ping():
                 self.down.register(event.peer, event.at_s)
-                load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
+                load = self.down.measure_others_load(
+                    event.peer, event.at_s, is_probe=bool(event.payload.frames)
+                )
                 share = self.down.compute_others_share(event.peer, event.at_s)
-                pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))
+                pong = self.make_pong(
+                    message.sequence,
+                    event.at_s,
+                    load,
+                    share,
+                    self.down.count_others(event.peer, event.at_s),
+                )
                 self.out.append(
-                    self.down.send_control(event.peer, replace(pong, receipt=self.make_receipt(event.peer, event.member, event.at_s)))
+                    self.down.send_control(
+                        event.peer,
+                        replace(
+                            pong, receipt=self.make_receipt(event.peer, event.member, event.at_s)
+                        ),
+                    )
                 )
             case messages.Leaving():
-                # While this node stops, the message confirms that it may. Otherwise the sender has left for another node.
+                # While this node stops, the message confirms that it may. Otherwise the sender has
+                # left for another node.
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 self.notify(event)
             case StartEpisode():
-                self.start_episode(self.clients.find(event.peer, message.client), message, event.at_s)
+                self.start_episode(
+                    self.clients.find(event.peer, message.client), message, event.at_s
+                )
             case messages.ResumeEpisode():
-                self.out += self.episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
+                self.out += self.episodes.resume(
+                    self.clients.find(event.peer, message.client), message, event.at_s
+                )
             case _ if not self.notify(event):
                 self.counters["unexpected"] += 1
 
@@ -158,12 +193,14 @@ class NodeMachine:
         if peer is None or peer not in self.peers.active:
             self.counters["unexpected"] += peer is None
             return
+
         peer.connection.note_message(event.at_s)
         match message := event.message:
             case messages.Result() | messages.Failure():
                 self.pipeline.on_reply(peer, message, event)
             case messages.Pong():
-                if peer.on_pong(message, event.at_s):  # it answers a probe of the link, for which the start of an episode may wait
+                # It answers a probe of the link, for which the start of an episode may wait.
+                if peer.on_pong(message, event.at_s):
                     self.out += self.episodes.answer()
             case messages.Ack():
                 peer.connection.on_ack(message.request_id, event.at_s)
@@ -174,7 +211,9 @@ class NodeMachine:
                 self.out += self.episodes.answer()
             case _ if peer is not self.peers.upstream or not self.notify(event):
                 self.counters["unexpected"] += 1
-        if not peer.attempts and not peer.connection.takes_work:  # a peer that wants to stop may do so now
+
+        # A peer that wants to stop may do so now.
+        if not peer.attempts and not peer.connection.takes_work:
             self.out += peer.connection.release()
 
     def _on_connection(self, event: events.ConnectionChanged) -> None:
@@ -194,19 +233,32 @@ class NodeMachine:
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
         for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:
-            self.pipeline.end(attempt, Failed("peer_lost", f"the {self.spec.tier} lost its upstream node"), at_s)
+            self.pipeline.end(
+                attempt, Failed("peer_lost", f"the {self.spec.tier} lost its upstream node"), at_s
+            )
 
     def _on_undelivered(self, event: events.Undelivered) -> None:
         if event.target != "controller":
             self.counters[f"undelivered_{event.target}"] += 1
         if event.target != "up":
             return
-        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:  # no client's request, so it is an extension's transfer
+
+        # No client's request, so it is an extension's transfer.
+        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:
             self.notify(event)
+
         for peer in self.peers.active:  # the event names no peer
             peer.connection.forget(event.request_id)
-            if (attempt := peer.attempts.get(event.request_id)) is not None and attempt.state == "upstream":
-                self.pipeline.end(attempt, Failed("peer_lost", f"the {self.spec.tier}'s upstream node did not accept the work"), event.at_s)
+            if (
+                attempt := peer.attempts.get(event.request_id)
+            ) is not None and attempt.state == "upstream":
+                self.pipeline.end(
+                    attempt,
+                    Failed(
+                        "peer_lost", f"the {self.spec.tier}'s upstream node did not accept the work"
+                    ),
+                    event.at_s,
+                )
 
     # ------------------------------------------------------------ time
 
@@ -229,10 +281,14 @@ class NodeMachine:
             self.update_condition(tick.condition, tick.at_s)
         if tick.speeds is not None or tick.providers is not None:
             self._follow_workers(tick)
+
         # Only one Tick every second or two has the memory, so it also triggers the slow chores.
         for extension in self._extensions:
-            if tick.at_s >= extension.next_tick_at_s or (tick.memory_bytes and events.Tick in extension.handles):
+            if tick.at_s >= extension.next_tick_at_s or (
+                tick.memory_bytes and events.Tick in extension.handles
+            ):
                 self.out += extension.handle(tick)
+
         for peer in self.peers.active:
             self.out += peer.connection.tick(tick.at_s)
             if not peer.connection.heartbeat.is_reachable:
@@ -240,6 +296,7 @@ class NodeMachine:
             elif not peer.attempts:
                 self.out += peer.connection.release()
             self.out += peer.connection.take_notes()
+
         if tick.memory_bytes:
             self.out += self._notes.check(self.counters, tick.at_s)
 
@@ -248,14 +305,18 @@ class NodeMachine:
         self._providers = self._providers if tick.providers is None else tick.providers
         capacities = self.scheduler.capacities
         capacities.follow(speeds, self._providers)
-        self._own_speeds = replace(self._own_speeds, speeds=speeds, cores=capacities.find_first().parallelism)
+        self._own_speeds = replace(
+            self._own_speeds, speeds=speeds, cores=capacities.find_first().parallelism
+        )
 
     # ------------------------------------------------------------ reports
 
     def update_condition(self, of_process: Condition, at_s: float) -> None:
         """Add the faults of requests and peers to those that the process knows."""
         self._recent_faults.follow_slo(self.limits.deadline_s, self.counters)
-        faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
+        faults = of_process.faults | self._recent_faults.find(
+            self.counters, self.limits.goals.in_time, at_s
+        )
         if self.spec.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
             faults["link"] = UNREACHED.format("cloud")
         if conflict := self._find_privacy_conflict():
@@ -271,19 +332,27 @@ class NodeMachine:
             absent = self.scheduler.capacities.find(hosted).speed.absent
             if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) <= set(absent):
                 return (
-                    f"refuses requests for {name}, which does not fit its memory, and the privacy limit forbids sending inputs;"
-                    " give it more memory, or allow a smaller variant with --degrade"
+                    f"refuses requests for {name}, which does not fit its memory, and the privacy"
+                    " limit forbids sending inputs; give it more memory, or allow a smaller"
+                    " variant with --degrade"
                 )
         return ""
 
     @property
     def is_emulated(self) -> bool:
         """Whether the node's speed or link is emulated."""
-        return self.spec.slowdown > 1 or self.spec.has_emulated_link or self.throttle_bytes_per_s is not None
+        return (
+            self.spec.slowdown > 1
+            or self.spec.has_emulated_link
+            or self.throttle_bytes_per_s is not None
+        )
 
     def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable upstream nodes."""
-        return (self.make_own_telemetry(at_s), *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()))
+        return (
+            self.make_own_telemetry(at_s),
+            *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()),
+        )
 
     def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
         """The node's report about itself."""
@@ -294,7 +363,9 @@ class NodeMachine:
             num_waiting=self.scheduler.queue.num_waiting,
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters.get("overruns", 0),
-            tenants=self.scheduler.queue.list_backlogs() if len(self.spec.tenancy.tenants) > 1 else (),
+            tenants=self.scheduler.queue.list_backlogs()
+            if len(self.spec.tenancy.tenants) > 1
+            else (),
             slowdown=capacity.slowdown.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
@@ -309,7 +380,11 @@ class NodeMachine:
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
-        """The receipt for the next message to a downstream node, with the backlog that it would meet; None for a client."""
+        """The receipt for the next message to a downstream node, with the backlog that it would
+        meet.
+
+        The result is None for a client.
+        """
         if (arrivals := self.down.take_arrivals(peer, at_s)) is None:
             return None
         queue = self.scheduler.queue
@@ -326,13 +401,27 @@ class NodeMachine:
 
     @property
     def speeds(self) -> tuple[messages.NodeTelemetry, ...]:
-        """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
-        return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
+        """Telemetry of this node and of those above, in which only speeds and cores are current.
+
+        It is quick enough for each request.
+        """
+        return (
+            self._own_speeds,
+            *(self.peers.up.last_telemetry if self.peers.up is not None else ()),
+        )
 
     def make_pong(
-        self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0
+        self,
+        sequence: int,
+        at_s: float,
+        others_load: float = 0.0,
+        others_share: float = 0.0,
+        num_others: int = 0,
     ) -> messages.Pong:
-        """The response to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
+        """The response to the ping with this number.
+
+        The last three arguments describe how others than the ping's sender use this node.
+        """
         up = self.peers.up
         links = tuple(up.list_link_views(at_s)) if up is not None else ()
         # The share on this node, then the one that the upstream node has reported about itself.
@@ -377,30 +466,51 @@ class NodeMachine:
     def start_episode(self, client: KnownClient, start: StartEpisode, at_s: float) -> bool:
         """Drop the client's requests, and start its episode here and on the other nodes.
 
-        If no other client is present, the state that clients share is reset too. Returns whether it was.
+        If no other client is present, the state that clients share is reset too. Returns whether it
+        was.
         """
-        client.asked_at_s = -math.inf  # it is not present until the first request of its new episode
-        for request in [each for each in self.pipeline.requests.values() if extract_client(each.request_id) == client.number]:
+        # It is not present until the first request of its new episode.
+        client.asked_at_s = -math.inf
+        for request in [
+            each
+            for each in self.pipeline.requests.values()
+            if extract_client(each.request_id) == client.number
+        ]:
             self.pipeline.finish(request, None, at_s)
-        is_reset = not self.pipeline.requests and not start.is_guest and self.clients.is_alone(client, at_s)
+
+        is_reset = (
+            not self.pipeline.requests
+            and not start.is_guest
+            and self.clients.is_alone(client, at_s)
+        )
         if is_reset:
             self.scheduler.queue.clear_waiting()
             self.pipeline.estimator.sizes.forget()
+
         self.notify(EpisodeBegan(client.number, is_reset))
         self.out += [*self.episodes.begin(client, start, at_s), *self.episodes.answer()]
         return is_reset
 
     def may_stop(self, at_s: float) -> bool:
-        """Whether, after a Stop, all accepted requests have ended, and no downstream node may still send one."""
+        """Whether, after a Stop, all accepted requests have ended, and no downstream node may still
+        send one.
+        """
         return not self.pipeline.requests and not self.down.is_needed(at_s)
 
     def on_fault(self, event: Event, exc: Exception) -> None:
-        """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no response is possible."""
+        """Report a programming error that an event revealed.
+
+        Its sender gets a failure, or is cut off if no response is possible.
+        """
         self.pipeline.note_fault(event, exc)
         self.notify(Faulted(event))
         if isinstance(event, Received) and event.source == "down":
             response = _make_fault_reply(event.message)
-            self.out.append(events.CutOff(peer=event.peer) if response is None else self.down.send_control(event.peer, response))
+            self.out.append(
+                events.CutOff(peer=event.peer)
+                if response is None
+                else self.down.send_control(event.peer, response)
+            )
 
 
 def _make_fault_reply(message: messages.Message) -> messages.Message | None:
@@ -411,8 +521,17 @@ def _make_fault_reply(message: messages.Message) -> messages.Message | None:
     if isinstance(message, messages.Submit):
         text = "the request caused an error in the device"
         return messages.Outcome(
-            request_id=request_id, status="internal", message=text, deadline_s=message.deadline_s, tenant=message.tenant
+            request_id=request_id,
+            status="internal",
+            message=text,
+            deadline_s=message.deadline_s,
+            tenant=message.tenant,
         )
-    client, attempt = (message.client, message.attempt) if isinstance(message, messages.Work) else (0, 0)
+
+    client, attempt = (
+        (message.client, message.attempt) if isinstance(message, messages.Work) else (0, 0)
+    )
     text = "the message caused an error in this node"
-    return messages.Failure(request_id=request_id, status="internal", message=text, client=client, attempt=attempt)
+    return messages.Failure(
+        request_id=request_id, status="internal", message=text, client=client, attempt=attempt
+    )

@@ -11,7 +11,12 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, find_techniques, name_choice
+from drlctl.runtime.artifacts.losses import (
+    DEFAULT_ALLOWANCE,
+    Allowance,
+    find_techniques,
+    name_choice,
+)
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
@@ -46,7 +51,9 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     tenancy: TenancyConfig = ONE_TENANT
     batching: BatchingConfig = DEFAULT_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once, from a simulator's profile."""
+    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once, from a
+    simulator's profile.
+    """
     upstream_slowdowns: tuple[float, ...] = ()
     """Slowdowns of the usual machines of the upstream tiers, nearest first."""
     instance: str = ""
@@ -54,8 +61,14 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def describe_other_version(holder: str, model: str, got: str, expected: str) -> str:
-    """The message about a node with another version of a model. `holder`: that node, such as "the edge"."""
-    return f"{holder} has version {got} of {model}, expected {expected}; `drlctl status` shows why a node lacks the release"
+    """The message about a node with another version of a model.
+
+    `holder`: that node, such as "the edge".
+    """
+    return (
+        f"{holder} has version {got} of {model}, expected {expected}; `drlctl status` shows why a"
+        " node lacks the release"
+    )
 
 
 DEVICE, EDGE, CLOUD = range(3)
@@ -82,7 +95,9 @@ class HostedModel:
     """One version of a model on a node. A request keeps it from its arrival to its response."""
 
     key: str
-    """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with a release."""
+    """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with
+    a release.
+    """
     manifest: Manifest
     version: str
     used_at_s: float = -math.inf
@@ -127,17 +142,31 @@ class HostedModel:
 
 
 class HostedModels:
-    """The models of a node. Each has one version in use, and may have others. Raises InvalidConfig for none, or for two of one name."""
+    """The models of a node.
 
-    def __init__(self, manifests: Sequence[Manifest | HostedModel], versions: dict[str, str] | None = None) -> None:
-        """`versions`: for manifests that only stand for the models, as in a simulator; None: their own."""
+    Each has one version in use, and may have others. Raises InvalidConfig for none, or for two of
+    one name.
+    """
+
+    def __init__(
+        self, manifests: Sequence[Manifest | HostedModel], versions: dict[str, str] | None = None
+    ) -> None:
+        """`versions`: for manifests that only stand for the models, as in a simulator; None: their
+        own.
+        """
         models = [
-            one if isinstance(one, HostedModel) else HostedModel(one.model, one, versions[one.model] if versions else one.version)
+            one
+            if isinstance(one, HostedModel)
+            else HostedModel(one.model, one, versions[one.model] if versions else one.version)
             for one in manifests
         ]
         names = [hosted.manifest.model for hosted in models]
         if not names or len(set(names)) != len(names):
-            raise InvalidConfig(f"a node needs at least one model, and different names for all; got {', '.join(names) or 'none'}")
+            raise InvalidConfig(
+                "a node needs at least one model, and different names for all; got"
+                f" {', '.join(names) or 'none'}"
+            )
+
         self.held = {(hosted.manifest.model, hosted.version): hosted for hosted in models}
         """All versions that the node holds, by model name and version."""
         self.in_use: dict[str, HostedModel] = {}
@@ -168,7 +197,9 @@ class HostedModels:
         self._list_others()
 
     def _list_others(self) -> None:
-        self.other_versions = tuple(version for name, version in self.held if self.versions.get(name) != version)
+        self.other_versions = tuple(
+            version for name, version in self.held if self.versions.get(name) != version
+        )
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -179,5 +210,8 @@ class HostedModels:
         """The version in use of a model. Raises UnknownModel with the names of all models."""
         hosted = self.in_use.get(name)
         if hosted is None:
-            raise UnknownModel(f"model {name[:MAX_NAME_CHARS]!r} does not exist; this node has {', '.join(self.in_use)}")
+            raise UnknownModel(
+                f"model {name[:MAX_NAME_CHARS]!r} does not exist; this node has"
+                f" {', '.join(self.in_use)}"
+            )
         return hosted

@@ -1,7 +1,9 @@
-"""Permissions on a node: the messages that it accepts from clients, controllers, trainers and other nodes.
+"""Permissions on a node: the messages that it accepts from clients, controllers, trainers and other
+nodes.
 
-The node above and a controller only answer. Messages from downstream need a role if the node has keys, and the role belongs to the key that
-authenticated the connection. Without keys, the sender is a process of this host, and may send all of them.
+The node above and a controller only answer. Messages from downstream need a role if the node has
+keys, and the role belongs to the key that authenticated the connection. Without keys, the sender is
+a process of this host, and may send all of them.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ from drlctl.runtime.messages import (
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Most refusal reasons that are logged. They can contain text from the sender, who could otherwise fill the disk."""
+"""Most refusal reasons that are logged.
+
+They can contain text from the sender, who could otherwise fill the disk.
+"""
 _FROM_CLIENTS = (Join, Enrolment, Reply, Gossip, PeerState)
 """Training messages whose field `client` is the name of the sender."""
 _EPISODES = (StartEpisode, ResumeEpisode)
@@ -58,15 +63,31 @@ _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Cancel, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
-    "peer": (Work, Cancel, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, *_PARTS, OfferQuery, *_FROM_CLIENTS),
+    "peer": (
+        Work,
+        Cancel,
+        Ack,
+        Ping,
+        Leaving,
+        *_EPISODES,
+        StatusQuery,
+        SetTau,
+        *_PARTS,
+        OfferQuery,
+        *_FROM_CLIENTS,
+    ),
     "edge": (OfferQuery,),
     "operator": (DevicesQuery, OfferQuery, StatusQuery),
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
 _ALSO_FROM_UPSTREAM = frozenset((FitInvite, FitStop, *_PARTS))
-"""A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], Submit, *_EPISODES)) - _ALSO_FROM_UPSTREAM
+"""A device follows an invitation only if a trainer has signed it
+(runtime/training/common/invitations.py).
+"""
+_COMMANDS = (
+    frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], Submit, *_EPISODES)) - _ALSO_FROM_UPSTREAM
+)
 """The messages that an upstream node may not send."""
 _OF_CONTROLLERS = frozenset((Refused, Rollout))
 
@@ -80,7 +101,9 @@ class Permissions:
         self._logged: set[str] = set()
 
     def find_refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
-        """Why this message is refused; empty if it is accepted. `sender`: None for responses, and on a node without keys.
+        """Why this message is refused; empty if it is accepted.
+
+        `sender`: None for responses, and on a node without keys.
 
         Each reason is logged once.
         """
@@ -108,10 +131,18 @@ class Permissions:
             return "the sender has no key"
         if sender.is_self:
             return ""
+
         kind = type(message)
         if not any(kind in ALLOWED[role] for role in sender.roles):
-            needed = " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds) or "another node"
-            return f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role {needed}"
+            needed = (
+                " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds)
+                or "another node"
+            )
+            return (
+                f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role"
+                f" {needed}"
+            )
+
         claimed = _get_claimed_name(message)
         if claimed in {"", sender.name}:
             return ""
@@ -121,9 +152,11 @@ class Permissions:
 
 
 def trusts_edge(keyring: Keyring | None, address: str) -> bool:
-    """Whether a node may use an edge that somebody else has named: if the key in its address has the role edge.
+    """Whether a node may use an edge that somebody else has named: if the key in its address has
+    the role edge.
 
-    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other hosts.
+    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other
+    hosts.
     """
     key = split_address(address)[1]
     if keyring is None:
@@ -136,7 +169,10 @@ def trusts_edge(keyring: Keyring | None, address: str) -> bool:
 
 
 def _get_claimed_name(message: Message) -> str:
-    """The name under which the sender takes part in a training job; empty if the message has none."""
+    """The name under which the sender takes part in a training job.
+
+    The result is empty if the message has none.
+    """
     if isinstance(message, _FROM_CLIENTS):
         return message.client
     return ""

@@ -1,10 +1,13 @@
-"""The unfinished requests of a node, and the steps of their attempts. They are the same on device, edge and cloud.
+"""The unfinished requests of a node, and the steps of their attempts.
+
+They are the same on device, edge and cloud.
 
     start --> queue --> compute --+--> Response      if the exit is among this node's stages
                                   +--> upstream node --> Response
     or, at any step, Failed
 
-The pipeline replies to nobody. It appends instructions to `out`, and attempts to `ended`, for its owner (server.py, device/machine.py).
+The pipeline replies to nobody. It appends instructions to `out`, and attempts to `ended`, for its
+owner (server.py, device/machine.py).
 """
 
 from __future__ import annotations
@@ -18,7 +21,14 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.core.estimator import Estimator
 from drlctl.runtime.core.events import Computed, Inspect, Inspected, Instruction, Received, Send
-from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, HostedModels, NodeSpec, describe_other_version
+from drlctl.runtime.core.node_spec import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    HostedModels,
+    NodeSpec,
+    describe_other_version,
+)
 from drlctl.runtime.core.peers import link_estimate
 from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.plugins import Hooks
@@ -31,14 +41,22 @@ from drlctl.runtime.transport.codecs import PACKED, is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
 
-TOO_LATE = Refusal(reason="wait", message="the request was queued for too long to meet its deadline")
+TOO_LATE = Refusal(
+    reason="wait", message="the request was queued for too long to meet its deadline"
+)
 
 
 class Pipeline:
     """Carries attempts through the node's queue and to its peers."""
 
     def __init__(
-        self, spec: NodeSpec, models: HostedModels, peers: Peers, bytes_of: BytesOf, counters: Counter[str], out: list[Instruction]
+        self,
+        spec: NodeSpec,
+        models: HostedModels,
+        peers: Peers,
+        bytes_of: BytesOf,
+        counters: Counter[str],
+        out: list[Instruction],
     ) -> None:
         self.scheduler = Scheduler(spec, models, out)
         self.estimator = Estimator(spec, self.scheduler, bytes_of)
@@ -53,7 +71,10 @@ class Pipeline:
         self.ended: deque[Attempt] = deque()
         self.next_timeout_at_s = math.inf
         self._timeouts: list[tuple[float, int]] = []
-        """A heap of timeouts and local ids. Entries of ended requests stay until they reach the top."""
+        """A heap of timeouts and local ids.
+
+        Entries of ended requests stay until they reach the top.
+        """
         self._spec = spec
         self._tier = TIERS.index(spec.tier)
         self._peers = peers
@@ -63,7 +84,10 @@ class Pipeline:
     # ------------------------------------------------------------ requests
 
     def explain_no_room(self, tenant: str, input_bytes: int) -> str | None:
-        """The reason for a refusal if the tenant has no memory for another input; else None. A tenant's only input always fits."""
+        """The reason for a refusal if the tenant has no memory for another input; else None.
+
+        A tenant's only input always fits.
+        """
         used = self.usage.get_usage(tenant)
         if not used.num_bytes or used.num_bytes + input_bytes <= used.max_bytes:
             return None
@@ -71,25 +95,37 @@ class Pipeline:
             limit = "all that may wait"
         else:
             limit = "the share of their tenant"
-        return f"{self._spec.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
+
+        return (
+            f"{self._spec.tier}: {used.num_requests} unfinished requests hold"
+            f" {used.num_bytes / 1e6:.3g} MB, which is {limit}"
+        )
 
     def find_late(self, new: Request) -> Request | None:
-        """The newest late request that counts towards the limits of a new one's tenant, and gives it its room."""
+        """The newest late request that counts towards the limits of a new one's tenant, and gives
+        it its room.
+        """
         used = self.usage.get_usage(new.tenant)
-        if used.num_requests == 1 and new.due_at_s < new.expires_at_s:  # the new one may be late too, and then none would ever finish
+        # The new one may be late too, and then none would ever finish.
+        if used.num_requests == 1 and new.due_at_s < new.expires_at_s:
             return None
         for each in reversed(self.requests.values()):
-            if (each.is_late or each.due_at_s <= new.arrived_at_s) and self.usage.get_usage(each.tenant) is used:
+            if (each.is_late or each.due_at_s <= new.arrived_at_s) and self.usage.get_usage(
+                each.tenant
+            ) is used:
                 return each
         return None
 
     def find_greedy(self, new: Request) -> Request | None:
-        """The newest request of the member that holds the most memory, if it should give a new one room.
+        """The newest request of the member that holds the most memory, if it should give a new one
+        room.
 
         A late request displaces only other late ones.
         """
         used = self.usage.get_usage(new.tenant)
-        rivals = [each for each in self.requests.values() if self.usage.get_usage(each.tenant) is used]
+        rivals = [
+            each for each in self.requests.values() if self.usage.get_usage(each.tenant) is used
+        ]
         if new.is_late:
             rivals = [each for each in rivals if each.is_late]
         held_bytes = Counter[str]()
@@ -100,7 +136,10 @@ class Pipeline:
         return victim if held_bytes[victim.member] > held_bytes[new.member] else None
 
     def accept(self, request: Request) -> bool:
-        """Take a request, which from now on ends by its timeout. Returns whether it must wait for an Inspected event."""
+        """Take a request, which from now on ends by its timeout.
+
+        Returns whether it must wait for an Inspected event.
+        """
         request.hosted.used_at_s = request.arrived_at_s
         self.requests[request.request_id] = request
         self.usage.get_usage(request.tenant).add(request.input_bytes)
@@ -114,6 +153,7 @@ class Pipeline:
         )
         for hook in self.hooks.preparing:
             inspection = hook.prepare(request, inspection)
+
         if inspection is not nothing:
             self._out.append(inspection)
         return inspection is not nothing
@@ -124,7 +164,10 @@ class Pipeline:
         self.next_timeout_at_s = self._timeouts[0][0]
 
     def record_inspection(self, event: Inspected) -> Request | None:
-        """Store the result of an inspection in its request, and return the request; None if it has ended."""
+        """Store the result of an inspection in its request, and return the request.
+
+        The result is None if it has ended.
+        """
         request = self.requests.get(event.request_id)
         if request is None or request.inspected is not None or request.payload is not event.payload:
             self._counters["late_inspections"] += 1
@@ -141,11 +184,18 @@ class Pipeline:
         return None
 
     def take_expired(self, at_s: float) -> Iterator[tuple[Request, Failed]]:
-        """The requests that have timed out. The owner ends them before each event, so that no response comes after a timeout."""
+        """The requests that have timed out.
+
+        The owner ends them before each event, so that no response comes after a timeout.
+        """
         while self._timeouts and self._timeouts[0][0] <= at_s:
             request = self.requests.get(heapq.heappop(self._timeouts)[1])
-            if request is not None and request.expires_at_s <= at_s:  # a later request may have the same id
-                yield request, Failed("deadline", f"timed out while {self._describe_place(request)}")
+            # A later request may have the same id.
+            if request is not None and request.expires_at_s <= at_s:
+                yield (
+                    request,
+                    Failed("deadline", f"timed out while {self._describe_place(request)}"),
+                )
         self.next_timeout_at_s = self._timeouts[0][0] if self._timeouts else math.inf
 
     def _describe_place(self, request: Request) -> str:
@@ -157,21 +207,28 @@ class Pipeline:
         return f"queued on the {self._spec.tier}"
 
     def finish(self, request: Request, computed: Attempt | None, at_s: float) -> None:
-        """Forget a request, and cancel its unfinished attempts on every node. `computed`: the attempt whose response it gets."""
+        """Forget a request, and cancel its unfinished attempts on every node.
+
+        `computed`: the attempt whose response it gets.
+        """
         del self.requests[request.request_id]
         self.usage.get_usage(request.tenant).remove(request.input_bytes)
         while self._timeouts and self._timeouts[0][1] not in self.requests:
             heapq.heappop(self._timeouts)
+
         self.next_timeout_at_s = self._timeouts[0][0] if self._timeouts else math.inf
         for attempt in request.attempts:
             if attempt.state != "ended":
                 self.cancel(attempt, at_s)
+
         for hook in self.hooks.ending:
             try:
                 hook.on_end(request, computed, at_s)
             except Exception as exc:  # noqa: BLE001  # the request still gets its reply
                 self.note_fault(hook, exc)
-        request.payload = NO_PAYLOAD  # a request and its attempts refer to each other, so only the garbage collector frees them
+
+        # A request and its attempts refer to each other, so only the garbage collector frees them.
+        request.payload = NO_PAYLOAD
 
     def note_fault(self, cause: object, exc: Exception) -> None:
         """Count and log a programming error."""
@@ -181,15 +238,21 @@ class Pipeline:
     # ------------------------------------------------------------ this node's stages
 
     def start(self, attempt: Attempt, peer: Peer | None, at_s: float) -> None:
-        """Queue this node's stages or the encoding of the input, or else pass the input on. `peer`: the attempt's next server."""
+        """Queue this node's stages or the encoding of the input, or else pass the input on.
+
+        `peer`: the attempt's next server.
+        """
         request = attempt.request
         plan = attempt.plan
         request.attempts.append(attempt)
         attempt.queued_at_s = at_s
         if peer is not None and plan.top > self._tier:
             peer.attempts[request.request_id] = attempt
-        if plan.has_stages[self._tier] or not is_encoded(request.payload, plan.decision, request.hosted.manifest):
-            refusal = self.scheduler.offer(attempt, at_s)  # the owner calls `start_next` after each event
+        if plan.has_stages[self._tier] or not is_encoded(
+            request.payload, plan.decision, request.hosted.manifest
+        ):
+            # The owner calls `start_next` after each event.
+            refusal = self.scheduler.offer(attempt, at_s)
         elif (refusal := self.scheduler.count_passing(request, at_s)) is None:
             self._send(attempt, peer, request.payload, at_s)
         if refusal is not None:
@@ -208,7 +271,10 @@ class Pipeline:
             if (attempt := attempts.get(row.request_id)) is None:
                 self._counters["late_computations"] += 1
                 continue
-            attempt.started_at_s = min(row.started_at_s + attempt.inner_wait_s, row.finished_at_s - row.codec_s)
+
+            attempt.started_at_s = min(
+                row.started_at_s + attempt.inner_wait_s, row.finished_at_s - row.codec_s
+            )
             attempt.computed_at_s = row.finished_at_s
             attempt.codec_s = row.codec_s
             attempt.batch = row.batch
@@ -225,27 +291,54 @@ class Pipeline:
     def _send(self, attempt: Attempt, peer: Peer | None, payload: Payload, at_s: float) -> None:
         request = attempt.request
         if peer is None or not peer.connection.takes_work:
-            self.end(attempt, Failed("peer_lost", f"the {self._spec.tier} reaches no upstream node"), at_s)
+            self.end(
+                attempt,
+                Failed("peer_lost", f"the {self._spec.tier} reaches no upstream node"),
+                at_s,
+            )
             return
         if not self.may_send(attempt):
-            self.end(attempt, Failed("overload", "the owner's limits were tightened while the request waited"), at_s)
+            self.end(
+                attempt,
+                Failed("overload", "the owner's limits were tightened while the request waited"),
+                at_s,
+            )
             return
+
         up = peer.connection
         model = request.hosted.manifest.model
-        if (other := up.find_other_version(model, request.hosted.version, with_cloud=attempt.plan.top == CLOUD)) is not None:
+        if (
+            other := up.find_other_version(
+                model, request.hosted.version, with_cloud=attempt.plan.top == CLOUD
+            )
+        ) is not None:
             self._counters["other_version"] += 1
-            text = describe_other_version(f"the {other.tier}", model, other.versions[model], request.hosted.version)
+            text = describe_other_version(
+                f"the {other.tier}", model, other.versions[model], request.hosted.version
+            )
             self.end(attempt, Failed("peer_lost", text), at_s)
             return
+
         num_bytes = count_frame_bytes(payload.frames) + HEADER_BYTES
         if self._tier == EDGE:  # its devices share the wan, so it measures their contention there
             up.count_job(num_bytes, at_s)
-        round_trip_s = link_estimate.estimate_until_ack_s(up.estimate, up.list_transfers(), num_bytes, at_s)
+
+        round_trip_s = link_estimate.estimate_until_ack_s(
+            up.estimate, up.list_transfers(), num_bytes, at_s
+        )
         left_s = request.due_at_s - at_s
-        if round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S and self._spec.tenancy.admission:
-            self.refuse(attempt, refuse_if_late(0.0, attempt.estimate.remainder_s, left_s) or TOO_LATE, at_s)
+        if (
+            round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S
+            and self._spec.tenancy.admission
+        ):
+            self.refuse(
+                attempt, refuse_if_late(0.0, attempt.estimate.remainder_s, left_s) or TOO_LATE, at_s
+            )
             return
-        send = peer.send(attempt, attempt.plan.decision.cuts[self._tier], payload, round_trip_s, at_s)
+
+        send = peer.send(
+            attempt, attempt.plan.decision.cuts[self._tier], payload, round_trip_s, at_s
+        )
         self._out.append(send)
         if self._tier != DEVICE:  # a server makes no further attempt
             request.payload = NO_PAYLOAD
@@ -262,23 +355,45 @@ class Pipeline:
                 status="internal",
                 message="the outputs are encoded",
             )
+
         attempt = peer.match_reply(reply, event.num_bytes, event.at_s)
         if attempt is None:
             self._counters["late_results"] += isinstance(reply, Result)
         elif isinstance(reply, Failure):
-            is_server_error = reply.status == "internal" and not attempt.request.has_failed_on_device
+            is_server_error = (
+                reply.status == "internal" and not attempt.request.has_failed_on_device
+            )
             if is_server_error or reply.status == "peer_lost":
-                peer.breakers.note_failure(TIERS[attempt.plan.top], event.at_s, is_lost=reply.status == "peer_lost")
-            self.end(attempt, Failed("internal" if reply.status in ANSWERED else reply.status, reply.message), event.at_s)
+                peer.breakers.note_failure(
+                    TIERS[attempt.plan.top], event.at_s, is_lost=reply.status == "peer_lost"
+                )
+            self.end(
+                attempt,
+                Failed("internal" if reply.status in ANSWERED else reply.status, reply.message),
+                event.at_s,
+            )
         else:
             attempt.returned_bytes = event.num_bytes
             attempt.upstream_spans = reply.spans
             self.estimator.sizes.record_response(attempt.request, event.num_bytes)
             if attempt.plan.decision.codec != IDENTITY and self._tier == DEVICE and reply.spans:
-                self.estimator.sizes.record(attempt.request, attempt.plan.decision, attempt.sent_bytes, reply.spans[0].sent_bytes)
-            if self._tier == DEVICE and peer.connection.leads_to_cloud and reply.spans:  # an edge that takes no time stands in between
-                attempt.upstream_spans = (Span(dwell_s=reply.spans[0].dwell_s, upstream_s=reply.spans[0].dwell_s), reply.spans[0])
-            self.end(attempt, Response(event.payload, reply.exit, reply.reused, reply.reused_at), event.at_s)
+                self.estimator.sizes.record(
+                    attempt.request,
+                    attempt.plan.decision,
+                    attempt.sent_bytes,
+                    reply.spans[0].sent_bytes,
+                )
+            # An edge that takes no time stands in between.
+            if self._tier == DEVICE and peer.connection.leads_to_cloud and reply.spans:
+                attempt.upstream_spans = (
+                    Span(dwell_s=reply.spans[0].dwell_s, upstream_s=reply.spans[0].dwell_s),
+                    reply.spans[0],
+                )
+            self.end(
+                attempt,
+                Response(event.payload, reply.exit, reply.reused, reply.reused_at),
+                event.at_s,
+            )
 
     # ------------------------------------------------------------ the end of an attempt
 
@@ -299,7 +414,11 @@ class Pipeline:
         """Stop whatever this node and those upstream still do for an attempt."""
         if attempt.state in ("queued", "computing"):
             self.scheduler.cancel(attempt, at_s)
-        if not attempt.answered_at_s and (peer := self._release(attempt)) is not None and attempt.state == "upstream":
+        if (
+            not attempt.answered_at_s
+            and (peer := self._release(attempt)) is not None
+            and attempt.state == "upstream"
+        ):
             self._out.append(peer.abandon(attempt, at_s))
         attempt.state = "ended"
 
@@ -316,4 +435,8 @@ def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool
     """Whether the payload can be sent as it is. Codecs for tensors do not apply to image files."""
     if payload.codec == decision.codec or (payload.codec, decision.codec) == (PACKED, IDENTITY):
         return True
-    return payload.codec == IDENTITY and manifest.is_file(payload.specs) and not is_for_images(decision.codec)
+    return (
+        payload.codec == IDENTITY
+        and manifest.is_file(payload.specs)
+        and not is_for_images(decision.codec)
+    )

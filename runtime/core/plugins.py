@@ -1,6 +1,9 @@
-"""The two interfaces by which features plug into a node. The core imports no feature; build.py passes them in.
+"""The two interfaces by which features plug into a node.
 
-A feature overrides the methods that it needs, and may be both an extension and a hook. Like the core, it does no I/O.
+The core imports no feature; build.py passes them in.
+
+A feature overrides the methods that it needs, and may be both an extension and a hook. Like the
+core, it does no I/O.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ AnyRequest = TypeVar("AnyRequest", bound=Request, contravariant=True)  # noqa: P
 
 
 class EpisodeBegan(msgspec.Struct, frozen=True):
-    """A client has started an episode. `is_reset`: no other client is present, so shared state starts anew too."""
+    """A client has started an episode.
+
+    `is_reset`: no other client is present, so shared state starts anew too.
+    """
 
     client: int
     is_reset: bool
@@ -43,10 +49,15 @@ Notice = Event | EpisodeBegan | Faulted | RestChanged
 
 
 class Extension:
-    """A feature with messages, timers or status of its own, such as training. runtime/core/permissions.py says who may send what."""
+    """A feature with messages, timers or status of its own, such as training.
+    runtime/core/permissions.py says who may send what.
+    """
 
     handles: Collection[type] = ()
-    """The classes of the notices and of the received messages that `handle` gets. Tick stands for one Tick every second or two."""
+    """The classes of the notices and of the received messages that `handle` gets.
+
+    Tick stands for one Tick every second or two.
+    """
     next_tick_at_s = math.inf
     """From this time on, `handle` gets every Tick."""
 
@@ -60,26 +71,38 @@ class Extension:
 
 
 class RequestHook(Generic[AnyRequest]):
-    """A feature that may answer a request before it is computed, and sees how it ends, such as a cache."""
+    """A feature that may answer a request before it is computed, and sees how it ends, such as a
+    cache.
+    """
 
     def prepare(self, request: AnyRequest, inspection: Inspect) -> Inspect:
         """See a new request. To have its input inspected first, return a changed `inspection`."""
         return inspection
 
-    def answer(self, request: AnyRequest, decision: Decision | None, at_s: float) -> Response | None:
-        """A response that makes computing unnecessary. A device asks before the decision, with None, and again after it."""
+    def answer(
+        self, request: AnyRequest, decision: Decision | None, at_s: float
+    ) -> Response | None:
+        """A response that makes computing unnecessary.
+
+        A device asks before the decision, with None, and again after it.
+        """
         return None
 
     def on_end(self, request: AnyRequest, computed: Attempt | None, at_s: float) -> None:
         """See a request that has ended. `computed`: the attempt whose response it got, if any."""
 
     def on_outcome(self, caller: KnownClient, outcome: Outcome, request: AnyRequest | None) -> None:
-        """On a device, see the outcome that a client gets. `request`: None if it was refused on arrival."""
+        """On a device, see the outcome that a client gets.
+
+        `request`: None if it was refused on arrival.
+        """
 
 
 def select_hooks(hooks: Iterable[RequestHook[Any]], method: str) -> list[RequestHook[Any]]:
     """The hooks that override a method, so that a request makes no empty calls."""
-    return [hook for hook in hooks if getattr(type(hook), method) is not getattr(RequestHook, method)]
+    return [
+        hook for hook in hooks if getattr(type(hook), method) is not getattr(RequestHook, method)
+    ]
 
 
 class Hooks:

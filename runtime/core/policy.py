@@ -1,10 +1,13 @@
-"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py implements them.
+"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py
+implements them.
 
-A `DevicePolicy` decides the requests for one model. Its `Fallback` is a rule that decides when the policy gives no decision.
-A `PolicyStore` makes a DevicePolicy from the files of a release. A bundle is a learned policy as files.
+A `DevicePolicy` decides the requests for one model. Its `Fallback` is a rule that decides when the
+policy gives no decision. A `PolicyStore` makes a DevicePolicy from the files of a release. A bundle
+is a learned policy as files.
 
-A cost model predicts the time and energy of decisions. Drift means that measurements are far from these predictions.
-An `Allowance` says which lossy choices, those that can change a response, the device's owner permits.
+A cost model predicts the time and energy of decisions. Drift means that measurements are far from
+these predictions. An `Allowance` says which lossy choices, those that can change a response, the
+device's owner permits.
 """
 
 from __future__ import annotations
@@ -15,17 +18,34 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, DEFAULT_AGREEMENT, DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.losses import (
+    CONFIDENT_EXITS,
+    DEFAULT_AGREEMENT,
+    DEFAULT_ALLOWANCE,
+    Allowance,
+)
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.inference.calibration import EscalationRates
-from drlctl.runtime.messages import TIERS, Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
+from drlctl.runtime.messages import (
+    TIERS,
+    Decision,
+    DeviceReport,
+    Drift,
+    NodeTelemetry,
+    Observation,
+    Outcome,
+    Reason,
+)
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.messages.goals import DeviceGoals
 
 
 class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The owner's limits for all requests of a device. On a site, each Rollout has them, so they do not depend on a release's fate."""
+    """The owner's limits for all requests of a device.
+
+    On a site, each Rollout has them, so they do not depend on a release's fate.
+    """
 
     deadline_s: float = 0.0
     """Latency SLO of requests without a deadline of their own; 0 leaves it to the clients."""
@@ -41,13 +61,22 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     has_private_data: bool = False
     """Whether training examples must stay on the node."""
     max_distances: dict[str, int] = {}
-    """For each tier, the `max_distance` of its cache; -1 for exact hits only. A cache with a laxer setting serves only exact hits."""
+    """For each tier, the `max_distance` of its cache; -1 for exact hits only.
+
+    A cache with a laxer setting serves only exact hits.
+    """
     filter_threshold: float = LARGEST
-    """The frame filter's `threshold`; -1 without one. A filter with a laxer setting skips no frames."""
+    """The frame filter's `threshold`; -1 without one.
+
+    A filter with a laxer setting skips no frames.
+    """
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""
-        return min(self.max_similarity, self.tenant_similarities.get(tenant, self.tenant_similarities.get("", 1.0)))
+        return min(
+            self.max_similarity,
+            self.tenant_similarities.get(tenant, self.tenant_similarities.get("", 1.0)),
+        )
 
 
 DEFAULT_LIMITS = RequestLimits()
@@ -60,7 +89,10 @@ class _OldCascade(msgspec.Struct):
 
 
 def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
-    """The limits in a JSON document. If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading."""
+    """The limits in a JSON document.
+
+    If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading.
+    """
     try:
         limits = msgspec.json.decode(data, type=RequestLimits)
         has_old_cascade = msgspec.json.decode(data, type=_OldCascade).cascade_below > 0
@@ -73,11 +105,17 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
             max_distances=dict.fromkeys(TIERS, -1),
             filter_threshold=-1,
         )
+
     if not has_old_cascade:
         return limits
     old = limits.allowance
     targeted = (*old.techniques, CONFIDENT_EXITS) if old.confident_exits else old.techniques
-    return replace(limits, allowance=Allowance(degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT))
+    return replace(
+        limits,
+        allowance=Allowance(
+            degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT
+        ),
+    )
 
 
 class Fallback(Protocol):
@@ -87,7 +125,10 @@ class Fallback(Protocol):
         """Decide one request."""
 
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
-        """Use the speeds of these nodes for predictions, if the rule's cost model supports that. Fast if they have not changed."""
+        """Use the speeds of these nodes for predictions, if the rule's cost model supports that.
+
+        Fast if they have not changed.
+        """
 
     @property
     def drift(self) -> tuple[Drift, ...]:
@@ -110,8 +151,13 @@ class DevicePolicy(Protocol):
     decisions: tuple[Decision, ...]
     """The policy's action set of decisions, including lossy ones that are not allowed now."""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
-        """Restrict the policy to the decisions that the allowance permits, and assume these rates. Fast if neither has changed."""
+    def keep_to(
+        self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()
+    ) -> None:
+        """Restrict the policy to the decisions that the allowance permits, and assume these rates.
+
+        Fast if neither has changed.
+        """
 
     @property
     def failure(self) -> str:
@@ -143,9 +189,12 @@ class PolicyStore(Protocol):
         allowance: Allowance,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
-        """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model.
+        """Make a released policy ready.
+
+        Raises DrlctlError unless it is intact, allowed on this device, and made for this model.
 
         `policy_spec`: the rule, class or agent that decides; empty for the bundle in `files`.
-        `max_drift`: the factor between measured and expected times from which the queue price decides in place of a bundle.
+        `max_drift`: the factor between measured and expected times from which the queue price
+        decides in place of a bundle.
         `measured_power`: if given, it replaces the power of computing in the policy's cost model.
         """

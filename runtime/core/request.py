@@ -1,4 +1,7 @@
-"""A request on one node, and its attempts. Times are on the node's own clock, and 0 for steps that were not reached."""
+"""A request on one node, and its attempts.
+
+Times are on the node's own clock, and 0 for steps that were not reached.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,10 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     sender: bytes
     """The client or node that gets the response; empty if the node itself has made the request."""
     member: str = ""
-    """On a server: the name of the key with which its sender has authenticated; empty without keys."""
+    """On a server: the name of the key with which its sender has authenticated.
+
+    It is empty without keys.
+    """
 
     arrived_at_s: float
     deadline_s: float = 0.0
@@ -84,19 +90,33 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     """The attempts that have started. A server makes only one."""
 
     def overtakes(self, other: Request) -> bool:
-        """Whether it is so much more urgent than another request of its tenant that it need not wait for that one."""
+        """Whether it is so much more urgent than another request of its tenant that it need not
+        wait for that one.
+        """
         is_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s and not self.is_late
-        return is_urgent and self.tenant == other.tenant and self.member == other.member and not other.keeps_place
+        return (
+            is_urgent
+            and self.tenant == other.tenant
+            and self.member == other.member
+            and not other.keeps_place
+        )
 
     @property
     def has_failed_on_device(self) -> bool:
-        """Whether the device has failed to compute it. If a server fails too, the input is to blame."""
+        """Whether the device has failed to compute it.
+
+        If a server fails too, the input is to blame.
+        """
         return any(attempt.has_failed_on_device for attempt in self.attempts)
 
     @property
     def has_typical_input(self) -> bool:
-        """Whether the input is an image file or has the model's usual shapes, for which sketches and thumbnails are calibrated."""
-        return self.is_file or (self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs)
+        """Whether the input is an image file or has the model's usual shapes, for which sketches
+        and thumbnails are calibrated.
+        """
+        return self.is_file or (
+            self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs
+        )
 
 
 class Attempt(msgspec.Struct, eq=False):
@@ -105,7 +125,10 @@ class Attempt(msgspec.Struct, eq=False):
     request: Request
     plan: Plan
     route: bytes | None = None
-    """Address of the first server. None stands for the home edge, or the cloud of an edge, whichever that is at the time."""
+    """Address of the first server.
+
+    None stands for the home edge, or the cloud of an edge, whichever that is at the time.
+    """
     state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
     end: Response | Failed | None = None
     """None until it has ended, and if it was cancelled."""
@@ -119,13 +142,19 @@ class Attempt(msgspec.Struct, eq=False):
     codec_s: float = 0.0
     """Part of the computation that was spent on decoding and encoding."""
     inner_wait_s: float = 0.0
-    """The time for which its worker waited inside an accelerator or a backend. It counts as queueing."""
+    """The time for which its worker waited inside an accelerator or a backend.
+
+    It counts as queueing.
+    """
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
     num_preempted: int = 0
     """How often urgent requests have preempted it."""
     is_suspect: bool = False
-    """Whether its job was stuck, or its batch has failed. It then joins no batch, and goes behind other late work."""
+    """Whether its job was stuck, or its batch has failed.
+
+    It then joins no batch, and goes behind other late work.
+    """
 
     sent_at_s: float = 0.0
     sent_to: str = ""
@@ -133,12 +162,18 @@ class Attempt(msgspec.Struct, eq=False):
     sending_joules: float = 0.0
     """On a device: the marginal radio energy of sending it (runtime/energy/radio.py)."""
     acknowledged_at_s: float = math.inf
-    """When an immediate acknowledgement of its Work would have arrived. Later reports of the server include the attempt."""
+    """When an immediate acknowledgement of its Work would have arrived.
+
+    Later reports of the server include the attempt.
+    """
     answered_at_s: float = 0.0
     returned_bytes: int = 0
     upstream_spans: tuple[Span, ...] = ()
 
     @property
     def has_failed_on_device(self) -> bool:
-        """Whether the device has tried to compute all of it, and failed. A refusal does not count."""
+        """Whether the device has tried to compute all of it, and failed.
+
+        A refusal does not count.
+        """
         return isinstance(self.end, Failed) and self.computed_at_s > 0 and self.plan.top == DEVICE

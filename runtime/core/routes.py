@@ -1,14 +1,17 @@
-"""Routes: the ways that a request can take from its node, how long they take, and the rules that choose one.
+"""Routes: the ways that a request can take from its node, how long they take, and the rules that
+choose one.
 
     device --- uplink --- edge --- wan --- cloud        one route for each edge that the device reaches
     device --- cloud_uplink --------------- cloud        and perhaps a direct one
 
-A route has one or two legs, each a link with the server at its end.
-A device chooses the route first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works with any number
-of edges, and an edge that joins needs no training. On the direct route, the policy sees the cloud as the edge, with nothing above it.
+A route has one or two legs, each a link with the server at its end. A device chooses the route
+first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works
+with any number of edges, and an edge that joins needs no training. On the direct route, the policy
+sees the cloud as the edge, with nothing above it.
 
-A device with several routes calls `score` for each usable one, takes the lowest, and calls `note_choice` (runtime/core/device/routes.py).
-`note_request` keeps the averages of the offloaded requests. The rules estimate times for such a usual request.
+A device with several routes calls `score` for each usable one, takes the lowest, and calls
+`note_choice` (runtime/core/device/routes.py). `note_request` keeps the averages of the offloaded
+requests. The rules estimate times for such a usual request.
 
 The compiled simulator compiles this module.
 """
@@ -32,12 +35,17 @@ HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTING
 SMOOTHING = 0.1
 """Weight of the latest request in a moving average."""
 OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
-"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices. Other values near them changed the cost by less than 2 %.
+"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices.
 
-The first two weigh the delay that a request causes to other devices' jobs and to the device's own. DISTRUST shrinks a reported backlog
-as `Router.crowd` grows. SPREAD scales the random term."""
+Other values near them changed the cost by less than 2 %.
+
+The first two weigh the delay that a request causes to other devices' jobs and to the device's own.
+DISTRUST shrinks a reported backlog as `Router.crowd` grows. SPREAD scales the random term.
+"""
 MOST_CLOUD_SHARE = 0.5
-"""Cap on the cloud's weight in a route's price, so that a device that has used only the cloud still finds a good edge again."""
+"""Cap on the cloud's weight in a route's price, so that a device that has used only the cloud still
+finds a good edge again.
+"""
 
 
 @dataclass(slots=True)
@@ -60,7 +68,11 @@ class Route:
 
     edge: Leg = field(default_factory=Leg)
     cloud: Leg = field(default_factory=Leg)
-    """The leg from edge to cloud. It has no backlog: all routes share the cloud, so a rule would only pick the lowest stale report."""
+    """The leg from edge to cloud.
+
+    It has no backlog: all routes share the cloud, so a rule would only pick the lowest stale
+    report.
+    """
     reaches_cloud: bool = False
     is_direct: bool = False
     """Whether the server of `edge` is the cloud."""
@@ -80,7 +92,9 @@ class UsualRequest:
 
     uplink_bytes: float
     edge_s: float
-    """Mean seconds of computation on the usual edge machine, over the requests that the edge computes."""
+    """Mean seconds of computation on the usual edge machine, over the requests that the edge
+    computes.
+    """
     wan_bytes: float = 0.0
     """Mean bytes sent to the cloud, over the requests that the cloud computes."""
     cloud_s: float = 0.0
@@ -107,12 +121,17 @@ class Router:
 
 def make_leg(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
     """A leg from the view of its link."""
-    queue_s = link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S) + link.overdue_s
+    queue_s = (
+        link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S) + link.overdue_s
+    )
     return Leg(queue_s, link.rate_bytes_per_s, link.delay_s, backlog_s, time_factor)
 
 
 def estimate_finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
-    """Seconds from now until a leg's server has computed work that is ready for its link in `start_s`. The way back takes `delay_s` more.
+    """Seconds from now until a leg's server has computed work that is ready for its link in
+    `start_s`.
+
+    The way back takes `delay_s` more.
 
     envs/cost/predictor.py computes the same for many decisions at once.
     """
@@ -121,13 +140,21 @@ def estimate_finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float)
 
 
 def make_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:
-    """The router of a device that has sent nothing yet. It assumes a small request that needs a tenth of its deadline on the edge."""
+    """The router of a device that has sent nothing yet.
+
+    It assumes a small request that needs a tenth of its deadline on the edge.
+    """
     return Router(
-        ROUTINGS.index(routing), zlib.crc32(device.encode()), num_devices, UsualRequest(uplink_bytes=4096.0, edge_s=deadline_s / 10)
+        ROUTINGS.index(routing),
+        zlib.crc32(device.encode()),
+        num_devices,
+        UsualRequest(uplink_bytes=4096.0, edge_s=deadline_s / 10),
     )
 
 
-def note_request(usual: UsualRequest, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float) -> None:
+def note_request(
+    usual: UsualRequest, uplink_bytes: float, edge_s: float, wan_bytes: float, cloud_s: float
+) -> None:
     """Update the moving averages with a request that a decision sends to an edge."""
     usual.uplink_bytes = _smooth(usual.uplink_bytes, uplink_bytes)
     usual.edge_s = _smooth(usual.edge_s, edge_s)
@@ -150,8 +177,13 @@ def _smooth(mean: float, value: float) -> float:
 
 
 def score(router: Router, route: Route, index: int, num_routes: int) -> float:
-    """A route's score. The rule takes the lowest, and the first of equal ones. `index`: its place among the `num_routes` usable routes."""
-    recency = route.last_turn / (router.turn + 1)  # below 1, and lowest for the route that has been unused for longest
+    """A route's score.
+
+    The rule takes the lowest, and the first of equal ones. `index`: its place among the
+    `num_routes` usable routes.
+    """
+    # Below 1, and lowest for the route that has been unused for longest.
+    recency = route.last_turn / (router.turn + 1)
     if router.rule == ROUND_ROBIN:
         return recency
     if router.rule == LEAST_OUTSTANDING:
@@ -178,32 +210,53 @@ def _is_drawn(router: Router, index: int, num_routes: int) -> bool:
 
 
 def _score_c3_s(router: Router, route: Route) -> float:
-    """The time on the link, plus the cube of the estimated queue in service times. Source: Suresh et al., NSDI 2015, section 3.1."""
+    """The time on the link, plus the cube of the estimated queue in service times.
+
+    Source: Suresh et al., NSDI 2015, section 3.1.
+    """
     link_s = estimate_finish_s(route.edge, 0.0, router.usual.uplink_bytes, 0.0) + route.edge.delay_s
     queue = 1 + route.num_own * router.num_devices + route.edge_jobs
     return link_s + queue**3 * router.usual.edge_s * route.edge.time_factor / route.cores
 
 
 def _score_price_s(router: Router, route: Route, index: int) -> float:
-    """The time of a usual request, plus the delay that it causes other jobs on the edge, plus a random term.
+    """The time of a usual request, plus the delay that it causes other jobs on the edge, plus a
+    random term.
 
-    Devices that act on the same old reports rush to the same edge. So the more others there are, the less a reported backlog counts, and
-    the more the choice is random, weighted by capacity. Source: Dahlin, Interpreting stale load information, IEEE TPDS 11(10), 2000.
+    Devices that act on the same old reports rush to the same edge. So the more others there are,
+    the less a reported backlog counts, and the more the choice is random, weighted by capacity.
+    Source: Dahlin, Interpreting stale load information, IEEE TPDS 11(10), 2000.
     """
     usual = router.usual
     edge = route.edge
     arrives_s = estimate_finish_s(edge, 0.0, usual.uplink_bytes, 0.0)
     work_s = usual.edge_s * edge.time_factor
     wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
-    imposed_s = work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
+    imposed_s = (
+        work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
+    )
     on_edge_s = arrives_s + wait_s + work_s + imposed_s
-    # An edge that does not reach the cloud gets twice its own time for the requests that would go there.
+
+    # An edge that does not reach the cloud gets twice its own time for the requests that would go
+    # there.
     in_cloud_s = on_edge_s if route.is_direct else 2 * on_edge_s
     if route.reaches_cloud:
-        in_cloud_s = estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s) + route.cloud.delay_s
+        in_cloud_s = (
+            estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s)
+            + route.cloud.delay_s
+        )
+
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
-    # Gumbel's trick: the route with the lowest log(-log(chance)) - log(weight) is drawn with a probability in proportion to its weight.
+    # Gumbel's trick: the route with the lowest log(-log(chance)) - log(weight) is drawn with a
+    # probability in proportion to its weight.
     chance = max(hash_to_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
-    random_term = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)
+    random_term = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(
+        route.cores / edge.time_factor
+    )
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
-    return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * random_term
+    return (
+        (1 - cloud_share) * on_edge_s
+        + cloud_share * in_cloud_s
+        + edge.delay_s
+        + spread_s * random_term
+    )

@@ -1,7 +1,10 @@
-"""The state machine of an edge or a cloud. It makes one attempt for each Work, and replies with a Result or a Failure.
+"""The state machine of an edge or a cloud.
 
-A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
-telemetry. Work carries the version too, because a node may have restarted since its last report.
+It makes one attempt for each Work, and replies with a Result or a Failure.
+
+A node without a request's version of the model counts as lost for that model's requests
+(`peer_lost`). Senders know its version from its telemetry. Work carries the version too, because a
+node may have restarted since its last report.
 """
 
 from __future__ import annotations
@@ -16,7 +19,17 @@ from drlctl.runtime.core.node_spec import Plan, describe_other_version
 from drlctl.runtime.core.pipeline import is_encoded
 from drlctl.runtime.core.request import LONGEST_S, Attempt, Failed, Request, Response
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import TIERS, Cancel, Failure, Result, Span, StatusQuery, StatusReport, Work, make_local_id
+from drlctl.runtime.messages import (
+    TIERS,
+    Cancel,
+    Failure,
+    Result,
+    Span,
+    StatusQuery,
+    StatusReport,
+    Work,
+    make_local_id,
+)
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import count_frame_bytes
 
@@ -31,7 +44,10 @@ class ServerRequest(Request, kw_only=True):
 
 
 class ServerMachine:
-    """An edge or a cloud. Its NodeMachine gets the events that are not about accepting and answering requests."""
+    """An edge or a cloud.
+
+    Its NodeMachine gets the events that are not about accepting and answering requests.
+    """
 
     def __init__(self, node: NodeMachine, *, has_controller: bool = False) -> None:
         self.node = node
@@ -39,7 +55,10 @@ class ServerMachine:
         self._requests = cast(dict[int, ServerRequest], node.pipeline.requests)
 
     def handle(self, event: Event) -> list[Instruction]:
-        """Process one event, and return the instructions that follow from it. An error ends only that event."""
+        """Process one event, and return the instructions that follow from it.
+
+        An error ends only that event.
+        """
         node = self.node
         pipeline = node.pipeline
         at_s = event.at_s
@@ -48,13 +67,15 @@ class ServerMachine:
                 for request, failed in pipeline.take_expired(at_s):
                     self._reply(request, failed, at_s)
             self._on_event(event)
-            pipeline.start_next(at_s)  # first, so that receipts show the queue with the next job started
+            # First, so that receipts show the queue with the next job started.
+            pipeline.start_next(at_s)
             while pipeline.ended:
                 attempt = pipeline.ended.popleft()
                 assert attempt.end is not None, "cancelled attempts are not listed"
                 self._reply(attempt.request, attempt.end, at_s)
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
             node.on_fault(event, exc)
+
         out = node.out.copy()
         node.out.clear()
         return out
@@ -65,14 +86,22 @@ class ServerMachine:
             case Received(source="down", message=Work() as work):
                 self._on_work(event, work)
             case Received(source="down", message=Cancel(request_id=request_id, client=client)):
-                request = node.pipeline.requests.get(make_local_id(node.clients.find(event.peer, client).number, request_id))
+                request = node.pipeline.requests.get(
+                    make_local_id(node.clients.find(event.peer, client).number, request_id)
+                )
                 if request is not None:
                     node.counters["cancelled"] += 1
                     node.pipeline.finish(request, None, event.at_s)
             case Received(source="down", message=StatusQuery(request_id=request_id)):
-                node.out.append(Send(target="down", peer=event.peer, message=self.status(request_id, event.at_s)))
+                node.out.append(
+                    Send(
+                        target="down", peer=event.peer, message=self.status(request_id, event.at_s)
+                    )
+                )
             case Revoked():
-                for removed in [each for each in self._requests.values() if each.key_name == event.member]:
+                for removed in [
+                    each for each in self._requests.values() if each.key_name == event.member
+                ]:
                     node.counters["cancelled"] += 1
                     node.pipeline.finish(removed, None, event.at_s)
             case Inspected():
@@ -99,23 +128,34 @@ class ServerMachine:
     def _on_work(self, event: Received, work: Work) -> None:
         node = self.node
         at_s = event.at_s
-        node.down.note_arrival(event.peer, make_local_id(work.client % NUM_NUMBERS, work.request_id), at_s)
-        request_id = make_local_id(node.clients.note_request(event.peer, work.client, at_s).number, work.request_id)
+        node.down.note_arrival(
+            event.peer, make_local_id(work.client % NUM_NUMBERS, work.request_id), at_s
+        )
+        request_id = make_local_id(
+            node.clients.note_request(event.peer, work.client, at_s).number, work.request_id
+        )
         if request_id in node.pipeline.requests:
             node.counters["duplicates"] += 1
             return
+
         request = self._build(request_id, event, work)
         if isinstance(request, Failed):
             self._send_failure(request_id, event.peer, event.member, work, request, at_s)
             return
-        while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
+
+        while (
+            no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)
+        ) is not None:
             node.counters["refused_memory"] += 1
             late = None if request.is_late else node.pipeline.find_late(request)
             victim = late or node.pipeline.find_greedy(request)
             if victim is None:
-                self._send_failure(request_id, event.peer, event.member, work, Failed("overload", no_room), at_s)
+                self._send_failure(
+                    request_id, event.peer, event.member, work, Failed("overload", no_room), at_s
+                )
                 return
             self._reply(victim, Failed("overload", no_room), at_s)
+
         if not work.is_late:
             self._count_load(request, at_s)
         if not node.pipeline.accept(request):
@@ -135,13 +175,25 @@ class ServerMachine:
         model = work.decision.model
         payload = event.payload
         hosted = node.models.held.get((model, work.version))
-        # An unknown model is bad input, unless the node follows a controller, whose next release may bring that model.
-        if hosted is None and work.version and (self._has_controller or model in node.models.in_use):
+
+        # An unknown model is bad input, unless the node follows a controller, whose next release
+        # may bring that model.
+        if (
+            hosted is None
+            and work.version
+            and (self._has_controller or model in node.models.in_use)
+        ):
             node.counters["other_version"] += 1
             return Failed(
                 "peer_lost",
-                describe_other_version(f"the {node.spec.tier}", model, node.models.versions.get(model, "none"), work.version),
+                describe_other_version(
+                    f"the {node.spec.tier}",
+                    model,
+                    node.models.versions.get(model, "none"),
+                    work.version,
+                ),
             )
+
         try:
             hosted = hosted or node.models.find(model)
             plan = hosted.plan(work.decision)
@@ -149,6 +201,7 @@ class ServerMachine:
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
             return Failed("bad_input", str(exc))
+
         budget_s = work.budget_s if work.due_at_s is None else work.due_at_s - event.at_s
         is_forwarded = node.spec.tier == "cloud" and work.member
         return ServerRequest(
@@ -177,13 +230,21 @@ class ServerMachine:
         )
 
     def _check(self, manifest: Manifest, work: Work, payload: Payload) -> None:
-        """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
+        """Raise InvalidInput unless the decision gives this node the stage, and the tensors are
+        those of its cut.
+        """
         decision = work.decision
         start, _ = manifest.get_stage_range(decision, self.node.spec.tier)
         if work.stage != start or start >= manifest.end(decision):
-            raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.spec.tier} work at stage {work.stage}")
+            raise InvalidInput(
+                f"cuts {decision.cuts} do not give the {self.node.spec.tier} work at stage"
+                f" {work.stage}"
+            )
         if not is_encoded(payload, decision, manifest):
-            raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
+            raise InvalidInput(
+                f"expected tensors in the decision's codec {decision.codec!r}, got"
+                f" {payload.codec!r}"
+            )
         manifest.check_tensors(decision.variant, start, payload.specs)
 
     def _begin(self, request: Request, at_s: float) -> None:
@@ -211,6 +272,7 @@ class ServerMachine:
             node.counters[f"failed_{end.status}"] += 1
             self._send_failure(request.request_id, request.sender, request.member, work, end, at_s)
             return
+
         node.counters["results"] += 1
         result = Result(
             request_id=work.request_id,
@@ -222,9 +284,13 @@ class ServerMachine:
             reused_at=end.reused_at,
             receipt=node.make_receipt(request.sender, request.member, at_s),
         )
-        node.out.append(node.down.send_payload(request.sender, request.request_id, result, end.outputs))
+        node.out.append(
+            node.down.send_payload(request.sender, request.request_id, result, end.outputs)
+        )
 
-    def _send_failure(self, request_id: int, peer: bytes, member: str, work: Work, failed: Failed, at_s: float) -> None:
+    def _send_failure(
+        self, request_id: int, peer: bytes, member: str, work: Work, failed: Failed, at_s: float
+    ) -> None:
         failure = Failure(
             request_id=work.request_id,
             client=work.client,

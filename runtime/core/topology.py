@@ -1,9 +1,12 @@
-"""The topology: nodes and links, their speeds, and which of them are emulated. It is the table `[topology]` of a scenario.
+"""The topology: nodes and links, their speeds, and which of them are emulated.
+
+It is the table `[topology]` of a scenario.
 
     device --- uplink --- edge --- wan --- cloud
 
-Start reading at `Topology`. It has a `TierConfig` for the usual machine of each tier, and a `LinkConfig` for the usual uplink and wan.
-A `DeviceGroup` or `EdgeGroup` gives some nodes a name, and says how they differ from the usual machine.
+Start reading at `Topology`. It has a `TierConfig` for the usual machine of each tier, and a
+`LinkConfig` for the usual uplink and wan. A `DeviceGroup` or `EdgeGroup` gives some nodes a name,
+and says how they differ from the usual machine.
 """
 
 from __future__ import annotations
@@ -43,16 +46,22 @@ UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
     *("stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
-"""Keys of a tier and of a topology that do not change a profile, which has the costs of one request alone."""
+"""Keys of a tier and of a topology that do not change a profile, which has the costs of one request
+alone.
+"""
 
 MISSED_PERIODS = 3.2
-"""Silence in periods of heartbeats after which a node is lost: three are missing, and the third is late."""
+"""Silence in periods of heartbeats after which a node is lost: three are missing, and the third is
+late.
+"""
 MOST_DEVICES, MOST_EDGES = 4096, 16
 NODE_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
 def require(condition: bool, message: str) -> None:
-    """Raise InvalidConfig with `message` unless `condition` holds (a ValueError, so decoding locates it)."""
+    """Raise InvalidConfig with `message` unless `condition` holds (a ValueError, so decoding
+    locates it).
+    """
     if not condition:
         raise InvalidConfig(message)
 
@@ -61,29 +70,46 @@ class TierConfig(Config, kw_only=True):
     """One tier's machine."""
 
     slowdown: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
-    """Emulate slower hardware: computations take this many times as long as on this host. 1 emulates nothing."""
+    """Emulate slower hardware: computations take this many times as long as on this host. 1
+    emulates nothing.
+    """
     full_model_s: Annotated[float, msgspec.Meta(gt=0, lt=60)] | None = None
-    """Emulate slower hardware: time that the full fp32 model takes. It does not depend on this host, and overrides `slowdown`."""
+    """Emulate slower hardware: time that the full fp32 model takes.
+
+    It does not depend on this host, and overrides `slowdown`.
+    """
     providers: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
-    """ONNX Runtime's execution providers in the order in which they are tried, such as `["cuda", "openvino:GPU"]`. The CPU is the last.
-    Default: the one that measures fastest for each variant, and the CPU on emulated tiers."""
+    """ONNX Runtime's execution providers in the order in which they are tried, such as
+    `["cuda", "openvino:GPU"]`.
+
+    The CPU is the last.
+    Default: the one that measures fastest for each variant, and the CPU on emulated tiers.
+    """
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
     """Maximum concurrent jobs on the node, which measures how many of them are useful.
-    Default: the cores that it may use, 32 for a backend, and 1 on emulated tiers."""
+    Default: the cores that it may use, 32 for a backend, and 1 on emulated tiers.
+    """
     threads: AtLeastOne | None = None
-    """Maximum threads that the running requests share while cores are idle, if that measures faster.
-    With 1 the node needs less memory. Default: as many as `cores`."""
+    """Maximum threads that the running requests share while cores are idle, if that measures
+    faster. With 1 the node needs less memory. Default: as many as `cores`.
+    """
     max_waiting: AtLeastOne = 1024
     """Maximum queue length. Further work is rejected with `overload`.
 
     Requests that wait in a device's dispatcher count only towards `max_in_flight`.
     """
     max_input_bytes: AtLeastOne = 256 << 20
-    """Total size of the inputs of unfinished requests. A further request is rejected with `overload`."""
+    """Total size of the inputs of unfinished requests.
+
+    A further request is rejected with `overload`.
+    """
     cache: CacheConfig | None = None
     """Response cache for repeated inputs. Default: no cache."""
     filter: FilterConfig | None = None
-    """Device only: frame filter, which repeats the last response for a frame that has not changed. Default: no filter."""
+    """Device only: frame filter, which repeats the last response for a frame that has not changed.
+
+    Default: no filter.
+    """
     tenancy: TenancyConfig = ONE_TENANT
     """Tenants that share the node."""
     batching: BatchingConfig = DEFAULT_BATCHING
@@ -114,7 +140,9 @@ class TierConfig(Config, kw_only=True):
         return min(self.threads or host_cores, self.choose_cores(host_cores), host_cores)
 
     def compute_slowdown(self, full_model_reference_s: float) -> float:
-        """The effective slowdown, at least 1, for a model whose full fp32 form takes `full_model_reference_s` on the host."""
+        """The effective slowdown, at least 1, for a model whose full fp32 form takes
+        `full_model_reference_s` on the host.
+        """
         if self.full_model_s is None:
             wanted = self.slowdown
         else:
@@ -129,10 +157,13 @@ class TierConfig(Config, kw_only=True):
 
 
 class LinkConfig(Config, kw_only=True):
-    """One link, both ways.  `emulated = false` leaves the real network as it is."""
+    """One link, both ways. `emulated = false` leaves the real network as it is."""
 
     emulated: bool = True
-    """Whether rate, delay, jitter and loss are emulated. If false, the real network is used as it is."""
+    """Whether rate, delay, jitter and loss are emulated.
+
+    If false, the real network is used as it is.
+    """
     rate: RateConfig = ConstantRate()
     """Upstream bandwidth, away from the device."""
     down_rate: RateConfig = ConstantRate()
@@ -149,9 +180,15 @@ class NodeGroup(Config, kw_only=True):
     """Equal nodes, and how they differ from the usual machine of their tier."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
-    """Number of nodes in the group. The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on."""
+    """Number of nodes in the group.
+
+    The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on.
+    """
     time_factor: Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)] = 1.0
-    """Computations take this many times as long as on the tier's default machine. Live, that is emulated."""
+    """Computations take this many times as long as on the tier's default machine.
+
+    Live, that is emulated.
+    """
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
     """Concurrent requests on each. Default: the tier's."""
 
@@ -162,7 +199,10 @@ class DeviceGroup(NodeGroup, kw_only=True):
     uplink: LinkConfig | None = None
     """Their uplink. Default: `[topology.uplink]`."""
     per_cell: AtLeastOne = 1
-    """Number of devices that share one uplink, with its rate and its queue. Only the simulators model that."""
+    """Number of devices that share one uplink, with its rate and its queue.
+
+    Only the simulators model that.
+    """
     edges: tuple[str, ...] = ()
     """Names of the edges that they reach. Default: all."""
 
@@ -171,7 +211,10 @@ class EdgeGroup(NodeGroup, kw_only=True):
     """Equal edges."""
 
     uplink: LinkConfig | None = None
-    """A further link from each device to each of them, with a trace of its own. Default: a device reaches them over its one uplink."""
+    """A further link from each device to each of them, with a trace of its own.
+
+    Default: a device reaches them over its one uplink.
+    """
     wan: LinkConfig | None = None
     """The link from each of them to the cloud. Default: `[topology.wan]`."""
 
@@ -180,7 +223,10 @@ class NamedLink(NamedTuple):
     """A link of the topology."""
 
     name: str
-    """Name of the link, which determines its traces. Connections with the same name share the link."""
+    """Name of the link, which determines its traces.
+
+    Connections with the same name share the link.
+    """
     config: LinkConfig
 
 
@@ -192,7 +238,8 @@ def make_node_name(group: str, index: int) -> str:
 
 
 class Topology(Config, kw_only=True, dict=True):
-    """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the cloud.
+    """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the
+    cloud.
 
     Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them.
     """
@@ -208,7 +255,10 @@ class Topology(Config, kw_only=True, dict=True):
     wan: LinkConfig = LinkConfig(emulated=False)
     """Link between edge and cloud."""
     num_devices: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
-    """Number of devices. Each has its own uplink and its own draw of the workload. The requests of all of them count."""
+    """Number of devices.
+
+    Each has its own uplink and its own draw of the workload. The requests of all of them count.
+    """
     num_edges: Annotated[int, msgspec.Meta(ge=1, le=MOST_EDGES)] = 1
     """Number of edges. They are assigned to devices round-robin, as their home edges."""
     devices: dict[str, DeviceGroup] = {}
@@ -216,29 +266,53 @@ class Topology(Config, kw_only=True, dict=True):
     edges: dict[str, EdgeGroup] = {}
     """Heterogeneous edges by name, instead of `num_edges`. The first gets the background load."""
     cloud_uplink: LinkConfig | None = None
-    """A further link from each device straight to the cloud, which is one more route. Default: all routes pass an edge."""
+    """A further link from each device straight to the cloud, which is one more route.
+
+    Default: all routes pass an edge.
+    """
     routing: Routing = "price"
-    """Load-balancing algorithm that picks the route for each request. With `home` a device keeps one edge until that is lost.
-    The others use all edges."""
+    """Load-balancing algorithm that picks the route for each request.
+
+    With `home` a device keeps one edge until that is lost.
+    The others use all edges.
+    """
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
-    """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
+    """Factor by which all times of the scenario are longer than in the system that it describes.
+
+    It changes nothing; results mention it.
+    """
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
     """Interval between a node's heartbeats to its upstream node."""
     peer_timeout_s: NotNegative = 0.0
-    """Silence after which another node counts as lost. If `telemetry_period_s` is longer, it counts from an unanswered heartbeat.
-    0 means 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
+    """Silence after which another node counts as lost.
+
+    If `telemetry_period_s` is longer, it counts from an unanswered heartbeat. 0 means 3.2 times
+    that period, so three missed heartbeats. A node whose connection closes is lost at once.
+    """
     idle_after_s: Positive = 20.0
-    """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute.
-    With fewer than eight requests in such a time, it sends less than one of each for a request."""
+    """Time without a message from a client after which a device is idle.
+
+    It then sends heartbeats and reports only once a minute.
+    With fewer than eight requests in such a time, it sends less than one of each for a request.
+    """
     hedge: bool = True
-    """Hedged requests: whether a device also runs a request locally if the upstream response is overdue. The first response wins.
-    With it, the device also tries refused requests elsewhere, and lets decided requests wait for the end of an outage."""
+    """Hedged requests: whether a device also runs a request locally if the upstream response is
+    overdue.
+
+    The first response wins. With it, the device also tries refused requests elsewhere, and lets
+    decided requests wait for the end of an outage.
+    """
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Maximum requests in flight on a device. Further ones are rejected with `overload`."""
     decision_budget_s: Positive = 0.02
-    """Time that a device waits for the decision of a custom policy or an episode's agent before it uses the fallback."""
+    """Time that a device waits for the decision of a custom policy or an episode's agent before it
+    uses the fallback.
+    """
     compute_power: ComputePower = ComputePower()
-    """Power of the device's CPU. Default: what the energy counters of a site's device measure, else a Raspberry Pi 4."""
+    """Power of the device's CPU.
+
+    Default: what the energy counters of a site's device measure, else a Raspberry Pi 4.
+    """
     radio_power: RadioPower = RadioPower()
     """Power of the device's radio. Default: an LTE uplink."""
     radio: RadioName | msgspec.UnsetType = msgspec.UNSET
@@ -247,22 +321,34 @@ class Topology(Config, kw_only=True, dict=True):
     def __post_init__(self) -> None:
         if not isinstance(self.radio, msgspec.UnsetType):
             named = RADIOS[self.radio]
-            require(self.radio_power in (RadioPower(), named), f"give either radio = {self.radio!r} or radio_power, not both")
+            require(
+                self.radio_power in (RadioPower(), named),
+                f"give either radio = {self.radio!r} or radio_power, not both",
+            )
             msgspec.structs.force_setattr(self, "radio_power", named)
+
         self._count_named("devices", self.devices)
         self._count_named("edges", self.edges)
         super().__post_init__()
         self._check_names()
         for name in TIERS[1:]:
-            require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
+            require(
+                self.tier(name).filter is None,
+                f"{name}.filter: only the device filters streams; move it to device.filter",
+            )
 
     def _count_named(self, key: str, groups: Mapping[str, NodeGroup]) -> None:
-        """Set `num_devices` or `num_edges` to the number of nodes in the groups, if there are any. `key`: "devices" or "edges"."""
+        """Set `num_devices` or `num_edges` to the number of nodes in the groups, if there are any.
+
+        `key`: "devices" or "edges".
+        """
         if groups:
             number = sum(group.count for group in groups.values())
             given = getattr(self, f"num_{key}")
             require(
-                given in (1, number), f"[topology.{key}] names {number} nodes, but num_{key} is {given}; change a `count` there instead"
+                given in (1, number),
+                f"[topology.{key}] names {number} nodes, but num_{key} is {given}; change a"
+                " `count` there instead",
             )
             msgspec.structs.force_setattr(self, f"num_{key}", number)
 
@@ -271,16 +357,25 @@ class Topology(Config, kw_only=True, dict=True):
             return
         for name in (*self.devices, *self.edges):
             require(
-                NODE_NAME.fullmatch(name) is not None, f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}"
+                NODE_NAME.fullmatch(name) is not None,
+                f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}",
             )
+
         taken = {"cloud", "controller"}
         for name in (*self.list_names("device"), *self.list_names("edge")):
-            require(name not in taken, f"the name {name!r} is taken by another node; rename its table")
+            require(
+                name not in taken, f"the name {name!r} is taken by another node; rename its table"
+            )
             taken.add(name)
+
         edges = self.list_names("edge")
         for name, group in self.devices.items():
             is_valid = set(group.edges) <= set(edges) and len(set(group.edges)) == len(group.edges)
-            require(is_valid, f"devices.{name}.edges: expected different ones of {', '.join(edges)}, got {', '.join(group.edges)}")
+            require(
+                is_valid,
+                f"devices.{name}.edges: expected different ones of {', '.join(edges)}, got"
+                f" {', '.join(group.edges)}",
+            )
 
     # ------------------------------------------------------------ nodes and links by name
 
@@ -296,26 +391,41 @@ class Topology(Config, kw_only=True, dict=True):
 
     def list_names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
-        groups: Mapping[str, NodeGroup] = self.devices if tier == "device" else self.edges if tier == "edge" else {}
+        groups: Mapping[str, NodeGroup] = (
+            self.devices if tier == "device" else self.edges if tier == "edge" else {}
+        )
         # Without named groups, the nodes form one group with the name of their tier.
-        counts = {name: group.count for name, group in groups.items()} or {tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]}
-        return tuple(make_node_name(name, index) for name, count in counts.items() for index in range(count))
+        counts = {name: group.count for name, group in groups.items()} or {
+            tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]
+        }
+        return tuple(
+            make_node_name(name, index) for name, count in counts.items() for index in range(count)
+        )
 
     @cached_property
     def _devices(self) -> dict[str, tuple[DeviceGroup, str]]:
         """Device -> its group, and the first device of its cell."""
         return {
-            make_node_name(name, index): (group, make_node_name(name, index - index % group.per_cell))
+            make_node_name(name, index): (
+                group,
+                make_node_name(name, index - index % group.per_cell),
+            )
             for name, group in self.devices.items()
             for index in range(group.count)
         }
 
     @cached_property
     def _edges(self) -> dict[str, EdgeGroup]:
-        return {make_node_name(name, index): group for name, group in self.edges.items() for index in range(group.count)}
+        return {
+            make_node_name(name, index): group
+            for name, group in self.edges.items()
+            for index in range(group.count)
+        }
 
     def get_group(self, tier: Tier, name: str) -> NodeGroup:
-        """The group that says how a node differs from the usual machine; a default group if the topology does not name the node."""
+        """The group that says how a node differs from the usual machine; a default group if the
+        topology does not name the node.
+        """
         if tier == "device":
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
         if tier == "edge":
@@ -330,8 +440,13 @@ class Topology(Config, kw_only=True, dict=True):
         return replace(self.tier(tier), cores=cores)
 
     def list_servers(self, device: str, index: int) -> tuple[str, ...]:
-        """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
-        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.list_names("edge")
+        """The servers to which a device sends requests, its home edge first.
+
+        `index`: its place among all devices.
+        """
+        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.list_names(
+            "edge"
+        )
         home = index % len(edges)
         if self.routing == "home":
             return (edges[home],)
@@ -346,38 +461,72 @@ class Topology(Config, kw_only=True, dict=True):
             own = self._edges.get(server, _USUAL_EDGE).uplink
         if own is not None:
             return NamedLink(f"uplink:{device}:{server}", own)
-        return NamedLink("uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}", group.uplink or self.uplink)
+
+        return NamedLink(
+            "uplink" if first_in_cell == "device" else f"uplink:{first_in_cell}",
+            group.uplink or self.uplink,
+        )
 
     def get_wan(self, edge: str) -> NamedLink:
         """The link from an edge to the cloud."""
-        return NamedLink("wan" if edge == "edge" else f"wan:{edge}", self._edges.get(edge, _USUAL_EDGE).wan or self.wan)
+        return NamedLink(
+            "wan" if edge == "edge" else f"wan:{edge}",
+            self._edges.get(edge, _USUAL_EDGE).wan or self.wan,
+        )
 
     @property
     def links(self) -> dict[str, LinkConfig]:
         """All kinds of links by their keys, such as `uplink` and `edges.rack.wan`."""
-        of_devices = {f"devices.{name}.uplink": group.uplink for name, group in self.devices.items()}
-        of_edges = {f"edges.{name}.{kind}": getattr(group, kind) for name, group in self.edges.items() for kind in ("uplink", "wan")}
+        of_devices = {
+            f"devices.{name}.uplink": group.uplink for name, group in self.devices.items()
+        }
+        of_edges = {
+            f"edges.{name}.{kind}": getattr(group, kind)
+            for name, group in self.edges.items()
+            for kind in ("uplink", "wan")
+        }
         usual = {"uplink": self.uplink, "wan": self.wan, "cloud_uplink": self.cloud_uplink}
         links = usual | of_devices | of_edges
         return {key: link for key, link in links.items() if link is not None}
 
     def map_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
-        """A copy with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
+        """A copy with `change(kind, link)` in place of each link.
+
+        The kinds are `uplink` and `wan`.
+        """
 
         def change_links(holder: object, *kinds: str) -> dict[str, LinkConfig]:
-            return {kind: change(kind, link) for kind in kinds if (link := getattr(holder, kind)) is not None}
+            return {
+                kind: change(kind, link)
+                for kind in kinds
+                if (link := getattr(holder, kind)) is not None
+            }
 
         return replace(
             self,
             **change_links(self, "uplink", "wan"),
             cloud_uplink=self.cloud_uplink and change("uplink", self.cloud_uplink),
-            devices={name: replace(group, **change_links(group, "uplink")) for name, group in self.devices.items()},
-            edges={name: replace(group, **change_links(group, "uplink", "wan")) for name, group in self.edges.items()},
+            devices={
+                name: replace(group, **change_links(group, "uplink"))
+                for name, group in self.devices.items()
+            },
+            edges={
+                name: replace(group, **change_links(group, "uplink", "wan"))
+                for name, group in self.edges.items()
+            },
         )
 
     def keep_usual_nodes(self) -> Topology:
         """A copy with only one usual device and one usual edge."""
-        return replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
+        return replace(
+            self,
+            num_devices=1,
+            num_edges=1,
+            devices={},
+            edges={},
+            cloud_uplink=None,
+            routing="price",
+        )
 
     # ------------------------------------------------------------ all nodes
 
@@ -405,33 +554,53 @@ class Topology(Config, kw_only=True, dict=True):
         return (self.device, self.edge, self.cloud)[TIERS.index(tier)]
 
     def describe_emulation(self) -> list[str]:
-        """One sentence for each emulated or modelled part of this topology; empty if all of it is real."""
+        """One sentence for each emulated or modelled part of this topology.
+
+        The result is empty if all of it is real.
+        """
         if self.stretch != 1:
             lines = [f"all times are {self.stretch:g} times as long as in the described system"]
         else:
             lines = []
+
         for name in TIERS:
             tier = self.tier(name)
             if tier.full_model_s is not None:
-                lines.append(f"{name}: EMULATED, slowed down so that the full fp32 model takes {tier.full_model_s * 1e3:g} ms")
+                lines.append(
+                    f"{name}: EMULATED, slowed down so that the full fp32 model takes"
+                    f" {tier.full_model_s * 1e3:g} ms"
+                )
             elif tier.slowdown > 1:
-                lines.append(f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference")
+                lines.append(
+                    f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference"
+                )
             if tier.batching.max_batch not in (None, 1) and tier.emulated:
                 lines.append(
-                    f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a run's time paid once for all its rows"
+                    f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a"
+                    " run's time paid once for all its rows"
                 )
+
         for node, group in (*self.devices.items(), *self.edges.items()):
             if group.time_factor != 1:
-                lines.append(f"{node}: EMULATED, computations take {group.time_factor:g} times as long as on the usual machine of its tier")
+                lines.append(
+                    f"{node}: EMULATED, computations take {group.time_factor:g} times as long as on"
+                    " the usual machine of its tier"
+                )
+
         for label, link in self.links.items():
             if link.emulated:
                 delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
-                lines.append(f"{label}: EMULATED, {link.rate.describe()}, {delay}" + (f", loss {link.loss * 100:g} %" if link.loss else ""))
+                lines.append(
+                    f"{label}: EMULATED, {link.rate.describe()}, {delay}"
+                    + (f", loss {link.loss * 100:g} %" if link.loss else "")
+                )
+
         states = self.radio_power.radio_states
         if states.has_memory:
             lines.append(
-                f"radio: MODELLED with a promotion of {states.promotion_s:g} s and a tail of {states.tail_s:g} s after sending;"
-                " they cost energy but no time, and heartbeats wake the radio too"
+                f"radio: MODELLED with a promotion of {states.promotion_s:g} s and a tail of"
+                f" {states.tail_s:g} s after sending; they cost energy but no time, and heartbeats"
+                " wake the radio too"
             )
         return lines
 
@@ -449,5 +618,7 @@ def strip_emulation(topology: Topology) -> Topology:
     """The same tiers and links, none of them slowed down or delayed."""
     devices = {name: replace(group, time_factor=1.0) for name, group in topology.devices.items()}
     edges = {name: replace(group, time_factor=1.0) for name, group in topology.edges.items()}
-    real = replace(topology, devices=devices, edges=edges).change_tiers(slowdown=1.0, full_model_s=None)
+    real = replace(topology, devices=devices, edges=edges).change_tiers(
+        slowdown=1.0, full_model_s=None
+    )
     return real.map_links(lambda _, link: replace(link, emulated=False))

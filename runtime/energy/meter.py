@@ -1,9 +1,12 @@
-"""The power of a host, from the energy counters of its processor packages (RAPL) and NVIDIA GPUs (NVML).
+"""The power of a host, from the energy counters of its processor packages (RAPL) and NVIDIA GPUs
+(NVML).
 
-A counter covers a whole package or GPU, with all processes.  Virtual machines and most ARM boards have no RAPL counters, and since
-Linux 5.10 only root may read them by default (CVE-2020-8694).  GPUs need the extra `nvidia`, and the Volta generation or a later one.
+A counter covers a whole package or GPU, with all processes. Virtual machines and most ARM boards
+have no RAPL counters, and since Linux 5.10 only root may read them by default (CVE-2020-8694). GPUs
+need the extra `nvidia`, and the Volta generation or a later one.
 
-Sources: Linux kernel documentation, "Power Capping Framework"; NVML API reference, nvmlDeviceGetTotalEnergyConsumption.
+Sources: Linux kernel documentation, "Power Capping Framework"; NVML API reference,
+nvmlDeviceGetTotalEnergyConsumption.
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ log = logging.getLogger(__name__)
 
 POWERCAP = Path("/sys/class/powercap")
 PHASE_S = 0.3
-"""Length of an idle or a busy phase.  NVML updates its counters about every 0.1 s."""
+"""Length of an idle or a busy phase. NVML updates its counters about every 0.1 s."""
 NUM_PHASES = 3
-"""Phases of each kind.  Their median ignores one in which another process was busy."""
+"""Phases of each kind. Their median ignores one in which another process was busy."""
 LEAST_RISE = 1.05
 """A smaller ratio of busy to idle power counts as noise."""
 
@@ -39,19 +42,28 @@ class EnergyCounter(NamedTuple):
 
 
 def measure_power(compute: Callable[[], object]) -> ComputePower | None:
-    """The host's power while it idles, and while it repeats `compute`.  That takes about two seconds.
+    """The host's power while it idles, and while it repeats `compute`.
 
-    None if it has no readable counter, or if computing takes no more power than idling, as with a GPU that the model does not use.
+    That takes about two seconds.
+
+    None if it has no readable counter, or if computing takes no more power than idling, as with a
+    GPU that the model does not use.
     """
     counters = _find_counters()
     if not counters:
         return None
+
     idle = partial(time.sleep, PHASE_S)
     try:
-        phases = [(_measure_watts(counters, idle), _measure_watts(counters, compute)) for _ in range(NUM_PHASES)]
-    except Exception as exc:  # noqa: BLE001  # a driver may fail with any error, and so may a model on random inputs
+        phases = [
+            (_measure_watts(counters, idle), _measure_watts(counters, compute))
+            for _ in range(NUM_PHASES)
+        ]
+    # A driver may fail with any error, and so may a model on random inputs.
+    except Exception as exc:  # noqa: BLE001
         log.warning("the power is not measured: %s", exc)
         return None
+
     idle_watts, busy_watts = map(statistics.median, zip(*phases, strict=True))
     if busy_watts <= LEAST_RISE * idle_watts:
         return None
@@ -63,7 +75,14 @@ def _measure_watts(counters: Sequence[EnergyCounter], work: Callable[[], object]
     began_at_s = time.perf_counter()
     while (took_s := time.perf_counter() - began_at_s) < PHASE_S:
         work()
-    return sum((one.read() - first) % one.wraps_at * one.unit_joules for one, first in zip(counters, before, strict=True)) / took_s
+
+    return (
+        sum(
+            (one.read() - first) % one.wraps_at * one.unit_joules
+            for one, first in zip(counters, before, strict=True)
+        )
+        / took_s
+    )
 
 
 def _find_counters() -> list[EnergyCounter]:
@@ -73,18 +92,31 @@ def _find_counters() -> list[EnergyCounter]:
             for counter in find():
                 counter.read()
                 counters.append(counter)
-        except Exception as exc:  # noqa: BLE001  # no permission, no extra, or any error of NVIDIA's driver
+        # No permission, no extra, or any error of NVIDIA's driver.
+        except Exception as exc:  # noqa: BLE001
             log.debug("an energy counter cannot be read: %s", exc)
     return counters
 
 
 def _find_packages() -> list[EnergyCounter]:
-    """The RAPL counters of the processor packages.  AMD processors use the same names.
+    """The RAPL counters of the processor packages. AMD processors use the same names.
 
-    The zones of the cores and of the whole platform would count energy twice.  The memory's energy is left out too.
+    The zones of the cores and of the whole platform would count energy twice. The memory's energy
+    is left out too.
     """
-    zones = [file.parent for file in POWERCAP.glob("intel-rapl:*/name") if file.read_bytes().startswith(b"package")]
-    return [EnergyCounter(partial(_read_number, zone / "energy_uj"), 1e-6, _read_number(zone / "max_energy_range_uj")) for zone in zones]
+    zones = [
+        file.parent
+        for file in POWERCAP.glob("intel-rapl:*/name")
+        if file.read_bytes().startswith(b"package")
+    ]
+    return [
+        EnergyCounter(
+            partial(_read_number, zone / "energy_uj"),
+            1e-6,
+            _read_number(zone / "max_energy_range_uj"),
+        )
+        for zone in zones
+    ]
 
 
 def _find_gpus() -> list[EnergyCounter]:
@@ -92,7 +124,10 @@ def _find_gpus() -> list[EnergyCounter]:
 
     pynvml.nvmlInit()
     handles = map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount()))
-    return [EnergyCounter(partial(pynvml.nvmlDeviceGetTotalEnergyConsumption, handle), 1e-3) for handle in handles]
+    return [
+        EnergyCounter(partial(pynvml.nvmlDeviceGetTotalEnergyConsumption, handle), 1e-3)
+        for handle in handles
+    ]
 
 
 def _read_number(path: Path) -> int:

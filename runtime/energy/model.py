@@ -1,6 +1,7 @@
 """Energy model of the device: computation above idle, and the radio while it sends.
 
-All results are modelled, not measured. runtime/energy/radio.py adds the radio's energy before and after transmissions.
+All results are modelled, not measured. runtime/energy/radio.py adds the radio's energy before and
+after transmissions.
 """
 
 from __future__ import annotations
@@ -64,7 +65,9 @@ NO_STATES = RadioStates()
 
 
 class RadioPower(Config, kw_only=True):
-    """Radio power while sending: P = slope * rate + base. Defaults: LTE uplink, 438.39 mW per Mbit/s + 1288.04 mW.
+    """Radio power while sending: P = slope * rate + base.
+
+    Defaults: LTE uplink, 438.39 mW per Mbit/s + 1288.04 mW.
 
     Raises InvalidConfig for a value that is negative or not finite.
     Source: Huang et al., MobiSys 2012, table of LTE/3G/WiFi power model parameters.
@@ -86,14 +89,20 @@ class RadioPower(Config, kw_only=True):
 
 
 def estimate_request_joules(
-    compute: ComputePower, radio: RadioPower, compute_s: Any, sent_bytes: Any, sending_s: Any, received_bytes: Any = 0.0
+    compute: ComputePower,
+    radio: RadioPower,
+    compute_s: Any,
+    sent_bytes: Any,
+    sending_s: Any,
+    received_bytes: Any = 0.0,
 ) -> Any:
     """Device energy of one request, without promotion and tail.
 
         (busy - idle) * compute_s + slope * sent_bytes + base * sending_s + receive slope * received_bytes
 
-    The radio's terms are P * t with P = slope * bytes / t + base. The base power of receiving is neglected, because answers have only
-    a few hundred bytes. Arguments and result are floats or arrays.
+    The radio's terms are P * t with P = slope * bytes / t + base. The base power of receiving is
+    neglected, because answers have only a few hundred bytes. Arguments and result are floats or
+    arrays.
     """
     return (
         compute.compute_above_idle_joules(compute_s)

@@ -4,19 +4,20 @@
                           ^        |                 and the tail restarts after it
                           +--------+
 
-Transmissions are served one after another in the given order. If the radio is active or in promotion, a transmission starts when the
-radio is free. If it is idle, the transmission starts after a promotion.
+Transmissions are served one after another in the given order. If the radio is active or in
+promotion, a transmission starts when the radio is free. If it is idle, the transmission starts
+after a promotion.
 
-The energy of a transmission is its *marginal* energy: the additional energy until the radio is idle, compared with the
-earlier transmissions alone.
+The energy of a transmission is its *marginal* energy: the additional energy until the radio is
+idle, compared with the earlier transmissions alone.
 
     marginal energy = promotion (if it was idle) + active + tail power * (tail length - rest of the previous tail)
 
-It is therefore known at the transmission, before the tail ends. The sum over an episode is the integral of the power over time,
-including the whole last tail.
+It is therefore known at the transmission, before the tail ends. The sum over an episode is the
+integral of the power over time, including the whole last tail.
 
-Source of the states and of the power while active: Huang et al., "A close examination of performance and power
-characteristics of 4G LTE networks", MobiSys 2012, sections 3 and 4.
+Source of the states and of the power while active: Huang et al., "A close examination of
+performance and power characteristics of 4G LTE networks", MobiSys 2012, sections 3 and 4.
 """
 
 from __future__ import annotations
@@ -56,13 +57,15 @@ def compute_active_joules(power: RadioPower, transmission: Transmission) -> floa
 
 
 def compute_wake_cost(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
-    """The cost of a transmission `idle_s` after the last one: (seconds of promotion, marginal joules of promotion and tail).
+    """The cost of a transmission `idle_s` after the last one: (seconds of promotion, marginal
+    joules of promotion and tail).
 
     `idle_s` and the results are finite floats or arrays.
     """
     is_asleep = idle_s > states.tail_s
     promotion_s = is_asleep * states.promotion_s
-    # A sleeping radio adds a whole tail. In a running tail, the restart adds only the `idle_s` that had passed of it.
+    # A sleeping radio adds a whole tail. In a running tail, the restart adds only the `idle_s` that
+    # had passed of it.
     tail_s = is_asleep * states.tail_s + (1 - is_asleep) * idle_s
     return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
 
@@ -80,16 +83,23 @@ class Radio:
         self._free_at_s = IDLE_SINCE_EVER
 
     def measure_idle_s(self, at_s: float) -> float:
-        """Time since the end of the last transmission; 0 during one, and for a radio without promotion and tail."""
+        """Time since the end of the last transmission; 0 during one, and for a radio without
+        promotion and tail.
+        """
         if self.has_memory:
             return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S)
         return 0.0
 
     def transmit(self, transmission: Transmission) -> float:
-        """The marginal energy of a transmission in joules. Call in the order of the transmissions."""
+        """The marginal energy of a transmission in joules.
+
+        Call in the order of the transmissions.
+        """
         if not self.has_memory:
             return compute_active_joules(self.power, transmission)
         start_s = max(transmission.at_s, self._free_at_s)
-        promotion_s, joules = compute_wake_cost(self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S))
+        promotion_s, joules = compute_wake_cost(
+            self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S)
+        )
         self._free_at_s = start_s + promotion_s + transmission.duration_s
         return joules + compute_active_joules(self.power, transmission)

@@ -1,7 +1,8 @@
 """Child processes that report when they are ready, and that end with their parent.
 
-This module is the parent's side.  The child's program must do two things itself.  It prints a line of JSON with `"ready": true`,
-and it ends when its standard input closes.  That input is a pipe from the parent, which the system closes even if the parent is killed.
+This module is the parent's side. The child's program must do two things itself. It prints a line of
+JSON with `"ready": true`, and it ends when its standard input closes. That input is a pipe from the
+parent, which the system closes even if the parent is killed.
 """
 
 from __future__ import annotations
@@ -23,8 +24,11 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.platforms import require_posix
 
 START_S = 60.0
-"""Time limit for a child to become ready. A node starts within 2 s on an idle core. On busy cores, at the lowest priority, it took more
-than 30 s. A process that ends while it starts is detected at once."""
+"""Time limit for a child to become ready.
+
+A node starts within 2 s on an idle core. On busy cores, at the lowest priority, it took more
+than 30 s. A process that ends while it starts is detected at once.
+"""
 STOP_S = 5.0
 MAX_LOG_BYTES = 10_000_000
 NO_OUTPUT = "no error output"
@@ -35,7 +39,9 @@ _PIPES: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
 
 
 def _close_pipes() -> None:
-    """In a fork of this process, such as a data loader, close the inherited pipes, which would keep the children running."""
+    """In a fork of this process, such as a data loader, close the inherited pipes, which would keep
+    the children running.
+    """
     for pipe in _PIPES:
         pipe.close()
 
@@ -46,11 +52,15 @@ if hasattr(os, "register_at_fork"):
 
 @contextlib.contextmanager
 def _defer_interrupt() -> Iterator[None]:
-    """Handle a SIGINT that arrives in the block only at its end. Python handles signals only in the main thread."""
+    """Handle a SIGINT that arrives in the block only at its end.
+
+    Python handles signals only in the main thread.
+    """
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield
         return
+
     arrived: list[int] = []
     signal.signal(signal.SIGINT, lambda number, _: arrived.append(number))
     try:
@@ -62,7 +72,9 @@ def _defer_interrupt() -> Iterator[None]:
 
 
 class Process:
-    """A child process that reports on standard output that it is ready, and that ends when its parent ends."""
+    """A child process that reports on standard output that it is ready, and that ends when its
+    parent ends.
+    """
 
     def __init__(
         self,
@@ -74,7 +86,9 @@ class Process:
         shows_log: bool = False,
         waits: bool = True,
     ) -> None:
-        """`log`: file for its standard error output; None: a temporary file.  With `shows_log`, that output goes to this process's.
+        """`log`: file for its standard error output; None: a temporary file.
+
+        With `shows_log`, that output goes to this process's.
 
         Unless it `waits`, the caller must call `wait_until_ready`.
         """
@@ -87,11 +101,13 @@ class Process:
         self._start(waits=waits)
 
     def _start(self, *, waits: bool = True) -> None:
-        self._errors = _open_log(self._log) if self._log is not None else tempfile.TemporaryFile()  # noqa: SIM115  # stop() closes it
+        # stop() closes it.
+        self._errors = _open_log(self._log) if self._log is not None else tempfile.TemporaryFile()  # noqa: SIM115
         self._errors_from = self._errors.seek(0, os.SEEK_END)
         environment = {**os.environ, **dict.fromkeys(THREAD_VARIABLES, "1")}
         with contextlib.ExitStack() as undo:
-            with _defer_interrupt():  # or else nobody would stop a child that Ctrl-C meets half-started
+            # Or else nobody would stop a child that Ctrl-C meets half-started.
+            with _defer_interrupt():
                 self._popen = subprocess.Popen(
                     self._argv,
                     stdin=subprocess.PIPE,
@@ -101,6 +117,7 @@ class Process:
                     process_group=0,
                 )
                 undo.callback(self.stop)
+
             assert self._popen.stdin is not None
             _PIPES.add(self._popen.stdin)
             if waits:
@@ -128,7 +145,10 @@ class Process:
         return describe_exit(self._popen.returncode)
 
     def check(self) -> None:
-        """Raise SystemFailure if the process has ended, with its error output. A killed process cannot explain its end there."""
+        """Raise SystemFailure if the process has ended, with its error output.
+
+        A killed process cannot explain its end there.
+        """
         if not self.alive:
             if self._popen.returncode == -signal.SIGKILL:
                 errors = ""
@@ -160,14 +180,19 @@ class Process:
         except subprocess.TimeoutExpired:
             self._popen.kill()
             self._popen.wait()
+
         for stream in (self._popen.stdin, self._popen.stdout):
             if stream is not None:
                 stream.close()
+
         self._errors.close()
         return self._popen.returncode
 
     def wait_for_output(self, timeout_s: float) -> bool:
-        """Wait for the child's first output or its end. Returns whether either came within `timeout_s`."""
+        """Wait for the child's first output or its end.
+
+        Returns whether either came within `timeout_s`.
+        """
         assert self._popen.stdout is not None
         with selectors.DefaultSelector() as selector:
             selector.register(self._popen.stdout, selectors.EVENT_READ)
@@ -178,22 +203,30 @@ class Process:
         assert self._popen.stdout is not None
         if not self.wait_for_output(self._timeout_s):
             raise SystemFailure(
-                f"{self.name} was not ready within {self._timeout_s:g} s: {self.errors() or NO_OUTPUT}"
-                f" (this host's load is {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores)"
+                f"{self.name} was not ready within {self._timeout_s:g} s:"
+                f" {self.errors() or NO_OUTPUT} (this host's load is {os.getloadavg()[0]:.1f} on"
+                f" {os.cpu_count()} cores)"
             )
+
         line = self._popen.stdout.readline()
         if not line:
             self._popen.wait()
             ended = f"{self.name} ended {self.exit_reason} before it was ready"
             raise SystemFailure(f"{ended}: {self.errors() or NO_OUTPUT}")
+
         ready = json.loads(line)
         if not (isinstance(ready, dict) and ready.get("ready")):
-            raise SystemFailure(f"expected a JSON object with ready=true from {self.name}, got {line!r}")
+            raise SystemFailure(
+                f"expected a JSON object with ready=true from {self.name}, got {line!r}"
+            )
         self.ready: dict[str, object] = ready
 
 
 def _open_log(path: Path) -> IO[bytes]:
-    """Open a log to append to it. A log longer than `MAX_LOG_BYTES` is first renamed to `.old.log`, which replaces the older one."""
+    """Open a log to append to it.
+
+    A log longer than `MAX_LOG_BYTES` is first renamed to `.old.log`, which replaces the older one.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if path.exists() and path.stat().st_size > MAX_LOG_BYTES:
         path.replace(path.with_suffix(".old.log"))

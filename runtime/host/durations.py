@@ -13,15 +13,19 @@ WARM_TIMES, WARM_S = 20, 5e-3
 class ShortestDurations:
     """The shortest duration of each job, without the noise of the host. Emulated tiers multiply it.
 
-    A new job is repeated, because with cold caches it takes up to six times as long as in the loops of a profile (thumbnails of
-    64 x 64 pixels on two shared x86 cores: 31 us in a loop, 195 us after 20 ms without work).
+    A new job is repeated, because with cold caches it takes up to six times as long as in the loops
+    of a profile (thumbnails of 64 x 64 pixels on two shared x86 cores: 31 us in a loop, 195 us
+    after 20 ms without work).
     """
 
     def __init__(self) -> None:
         self._seconds: dict[Hashable, float] = {}
 
     def add(self, key: Hashable, took_s: float, again: Callable[[], float] | None = None) -> float:
-        """Add a duration, and return the shortest so far. `again` repeats the job and returns its duration. It is used for new jobs."""
+        """Add a duration, and return the shortest so far.
+
+        `again` repeats the job and returns its duration. It is used for new jobs.
+        """
         if again is not None and key not in self._seconds:
             runs_s: list[float] = []
             while len(runs_s) < WARM_TIMES and sum(runs_s) < WARM_S:

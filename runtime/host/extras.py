@@ -50,13 +50,17 @@ def require(*extras: str) -> None:
 
 def make_extra_error(what: str, *extras: str) -> MissingExtra:
     """Make the error that says that `what`, such as "building a model", needs these extras."""
-    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: drlctl install {' '.join(extras)}")
+    return MissingExtra(
+        f"{what} needs the extra {' and '.join(extras)}: drlctl install {' '.join(extras)}"
+    )
 
 
 def make_install_command(*extras: str) -> list[str]:
-    """The command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
+    """The command that adds these extras to the running Python; "" stands for the packages that
+    drlctl always needs.
 
-    The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its source may be gone.
+    The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its
+    source may be gone.
     Raises InvalidInput for an unknown extra.
     """
     if find_spec("pip"):
@@ -71,10 +75,16 @@ def make_install_command(*extras: str) -> list[str]:
 
 
 def list_requirements(extra: str) -> dict[str, str]:
-    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `make_install_command`."""
+    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as
+    in `make_install_command`.
+    """
     from importlib.metadata import requires  # nodes do not need it to start
 
     # A line is like `torch>=2.7; extra == "train"`. The marker follows the semicolon.
     parts = [line.partition(";") for line in requires("drlctl") or ()]
-    chosen = [text for text, _, marker in parts if (extra in re.findall(r"extra == .([\w-]+)", marker) if extra else not marker)]
+    chosen = [
+        text
+        for text, _, marker in parts
+        if (extra in re.findall(r"extra == .([\w-]+)", marker) if extra else not marker)
+    ]
     return {re.split(r"[^\w.-]", text)[0]: text for text in chosen}

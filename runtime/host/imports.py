@@ -8,9 +8,12 @@ import sys
 
 
 def import_for_good(name: str) -> None:
-    """Import a module, and hide all objects that exist then from the garbage collector. Raises what the import raises.
+    """Import a module, and hide all objects that exist then from the garbage collector.
 
-    The collector would otherwise search torch's objects several times during the import, and in each full collection after it.
+    Raises what the import raises.
+
+    The collector would otherwise search torch's objects several times during the import, and in
+    each full collection after it.
     """
     if name in sys.modules:
         return

@@ -16,12 +16,17 @@ Result = TypeVar("Result")
 
 
 class JobThread(Generic[Job, Result]):
-    """Performs submitted jobs, puts the results into `done`, and calls `wake` after each. A result of None is not reported.
+    """Performs submitted jobs, puts the results into `done`, and calls `wake` after each.
 
-    The first job starts the thread. `perform` must not raise, and should return soon after `stopping` is set.
+    A result of None is not reported.
+
+    The first job starts the thread. `perform` must not raise, and should return soon after
+    `stopping` is set.
     """
 
-    def __init__(self, name: str, perform: Callable[[Job], Result | None], wake: Callable[[], None]) -> None:
+    def __init__(
+        self, name: str, perform: Callable[[Job], Result | None], wake: Callable[[], None]
+    ) -> None:
         self._name = name
         self._perform = perform
         self._wake = wake
@@ -54,7 +59,10 @@ class JobThread(Generic[Job, Result]):
 
 
 def lower_priority(niceness: int) -> None:
-    """Add to the niceness of the calling thread. Only Linux has one for each thread, and a sandbox may forbid the change."""
+    """Add to the niceness of the calling thread.
+
+    Only Linux has one for each thread, and a sandbox may forbid the change.
+    """
     if niceness and sys.platform == "linux":
         with suppress(PermissionError):
             os.nice(niceness)

@@ -1,6 +1,8 @@
-"""This host's processor, and the limits of processor time and memory from control groups, as set for containers, services and batch jobs.
+"""This host's processor, and the limits of processor time and memory from control groups, as set
+for containers, services and batch jobs.
 
-A process is in one group per kind of limit (version 1) or in one for all (version 2). The limits of all parent groups apply too.
+A process is in one group per kind of limit (version 1) or in one for all (version 2). The limits of
+all parent groups apply too.
 Source: cgroups(7).
 """
 
@@ -25,7 +27,10 @@ SYSTEM = Path("/")
 SMALL_BYTES = 32 << 20
 """Smaller allocations are made without a look at the free memory."""
 OPEN_FILES = 8192
-"""The limit of open files that a process asks for. The systemd units set the same one. macOS allows 10,240."""
+"""The limit of open files that a process asks for.
+
+The systemd units set the same one. macOS allows 10,240.
+"""
 
 
 def count_usable_processors() -> float:
@@ -43,20 +48,31 @@ def count_usable_cores() -> int:
 
 
 def describe_processor() -> str:
-    """Name of the board or processor, and the cores that this process may use: `Raspberry Pi 4 Model B, 4 cores`."""
+    """Name of the board or processor, and the cores that this process may use:
+    `Raspberry Pi 4 Model B, 4 cores`.
+    """
     text = _read(SYSTEM / "proc/cpuinfo")
-    names = re.findall(r"^(?:model name|Model)\s*: *(.+)$", text, re.MULTILINE)  # the board comes last
+    # The board comes last.
+    names = re.findall(r"^(?:model name|Model)\s*: *(.+)$", text, re.MULTILINE)
     cores = count_usable_processors()
-    return f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"
+    return (
+        f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"
+    )
 
 
 def read_instruction_set() -> list[str]:
     """The processor's architecture, and on Linux its extensions."""
-    return [platform.machine(), *re.findall(r"^(?:flags|Features)\s*:.*", _read(SYSTEM / "proc/cpuinfo"), re.MULTILINE)[:1]]
+    return [
+        platform.machine(),
+        *re.findall(r"^(?:flags|Features)\s*:.*", _read(SYSTEM / "proc/cpuinfo"), re.MULTILINE)[:1],
+    ]
 
 
 def read_processor_limit(system: Path = SYSTEM) -> float:
-    """Number of processors whose time the group of this process may use; infinite without a quota."""
+    """Number of processors whose time the group of this process may use.
+
+    The result is infinite without a quota.
+    """
     shares = [math.inf]
     for group in _list_groups("cpu", system):
         quota, _, period = _read(group / "cpu.max").partition(" ")
@@ -68,12 +84,17 @@ def read_processor_limit(system: Path = SYSTEM) -> float:
 
 
 def read_free_memory_bytes(system: Path = SYSTEM) -> int:
-    """Memory that this process can still get from the machine and its control groups. Cached files count as free."""
+    """Memory that this process can still get from the machine and its control groups.
+
+    Cached files count as free.
+    """
     free = [int(psutil.virtual_memory().available)]
     for group in _list_groups("memory", system):
         limit = _read(group / "memory.max") or _read(group / "memory.limit_in_bytes")
         if limit.isdecimal():
-            used = re.findall(r"^(?:anon|total_rss) (\d+)", _read(group / "memory.stat"), re.MULTILINE)
+            used = re.findall(
+                r"^(?:anon|total_rss) (\d+)", _read(group / "memory.stat"), re.MULTILINE
+            )
             free.append(int(limit) - sum(map(int, used)))
     return min(free)
 
@@ -81,13 +102,18 @@ def read_free_memory_bytes(system: Path = SYSTEM) -> int:
 def check_free_memory(what: str, needed_bytes: int) -> None:
     """Raise OutOfMemory unless a large allocation leaves half of the free memory."""
     if needed_bytes >= SMALL_BYTES and needed_bytes > (free_bytes := read_free_memory_bytes()) / 2:
-        raise OutOfMemory(f"{what} needs {needed_bytes / 1e6:.0f} MB, over half of the free {free_bytes / 1e6:.0f} MB; send a smaller file")
+        raise OutOfMemory(
+            f"{what} needs {needed_bytes / 1e6:.0f} MB, over half of the free"
+            f" {free_bytes / 1e6:.0f} MB; send a smaller file"
+        )
 
 
 def read_peak_memory_bytes() -> int:
-    """Peak resident set size of this process; 0 if it cannot be read, for example because too many files are open.
+    """Peak resident set size of this process.
 
-    It is read from /proc if possible, because getrusage also counts the process before exec, which is the launcher.
+    The result is 0 if it cannot be read, for example because too many files are open. It is read
+    from /proc if possible, because getrusage also counts the process before exec, which is the
+    launcher.
     """
     with suppress(OSError), io.FileIO("/proc/self/status") as file:
         if peak := file.readall().partition(b"VmHWM:")[2]:
@@ -98,7 +124,10 @@ def read_peak_memory_bytes() -> int:
 
 
 def allow_open_files() -> None:
-    """Raise this process's limit of open files to OPEN_FILES, or as far as it may. The usual one is 1,024."""
+    """Raise this process's limit of open files to OPEN_FILES, or as far as it may.
+
+    The usual one is 1,024.
+    """
     if sys.platform == "win32":
         return  # sockets are no files there
     import resource
@@ -110,7 +139,10 @@ def allow_open_files() -> None:
 
 
 def return_free_memory() -> None:
-    """Return to the system the freed memory that the C library's allocator still holds. Does nothing without glibc."""
+    """Return to the system the freed memory that the C library's allocator still holds.
+
+    Does nothing without glibc.
+    """
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
 
@@ -122,13 +154,18 @@ def _list_groups(controller: str, system: Path) -> Iterator[Path]:
     """
     root = system / "sys/fs/cgroup"
     for line in _read(system / "proc/self/cgroup").splitlines():
-        # A line is like `4:cpu,cpuacct:/a/b` in version 1, and like `0::/a/b` in version 2. The name of the mount varies by system.
+        # A line is like `4:cpu,cpuacct:/a/b` in version 1, and like `0::/a/b` in version 2. The
+        # name of the mount varies by system.
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        for mount in (root / controllers, root / controller) if controllers else (root, root / "unified"):
+        for mount in (
+            (root / controllers, root / controller) if controllers else (root, root / "unified")
+        ):
             group = mount / path.lstrip("/")
-            yield from (folder for folder in (group, *group.parents) if folder.is_relative_to(mount))
+            yield from (
+                folder for folder in (group, *group.parents) if folder.is_relative_to(mount)
+            )
 
 
 def _read(path: Path) -> str:

@@ -1,7 +1,8 @@
 """The log of a process on standard error: text for people, or one JSON object per line.
 
 2026-03-02 09:14:07,120 WARNING drlctl.state: lost the node above tier=edge after_s=0.33
-{"at":"2026-03-02T09:14:07.120Z","level":"warning","logger":"drlctl.state","text":"lost the upstream node","tier":"edge","after_s":0.33}
+{"at":"2026-03-02T09:14:07.120Z","level":"warning","logger":"drlctl.state","text":"lost the upstream
+node","tier":"edge","after_s":0.33}
 """
 
 from __future__ import annotations
@@ -17,18 +18,25 @@ import msgspec
 from drlctl.runtime.host.safe_text import make_printable, make_printable_block
 
 FORMAT_VARIABLE = "DRLCTL_LOG"
-"""Environment variable that selects the format: `json`, or text for any other value. Child processes inherit it."""
+"""Environment variable that selects the format: `json`, or text for any other value.
+
+Child processes inherit it.
+"""
 STATE = logging.getLogger("drlctl.state")
 """Changes of the system's state, which are logged at every level."""
 LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 MAX_WARNINGS = 20
 """Most warnings or errors of one kind in a minute."""
 MAX_NOTES = 1000
-"""Most lines of one kind in a minute below the level WARNING, such as the line for each machine that joins."""
+"""Most lines of one kind in a minute below the level WARNING, such as the line for each machine
+that joins.
+"""
 
 
 def configure() -> None:
-    """Log warnings, errors and changes of state; with DRLCTL_DEBUG=1, everything from level INFO on."""
+    """Log warnings, errors and changes of state; with DRLCTL_DEBUG=1, everything from level INFO
+    on.
+    """
     verbose = os.environ.get("DRLCTL_DEBUG", "") not in ("", "0")
     handler = logging.StreamHandler()
     handler.setFormatter(JsonLines() if os.environ.get(FORMAT_VARIABLE) == "json" else TextLines())
@@ -44,14 +52,20 @@ def guard_plain_warnings() -> None:
 
 
 def log_state(text: str, details: Mapping[str, str | float], level: str = "info") -> None:
-    """Log a change of state. `text` is the same for each change of its kind, and `details` say what is special about this one."""
+    """Log a change of state.
+
+    `text` is the same for each change of its kind, and `details` say what is special about this
+    one.
+    """
     STATE.log(LEVELS[level], text, extra={"details": dict(details)})
 
 
 class LineBudget(logging.Filter):
-    """Limits the lines of each kind in a minute, so that peers can neither fill the disk nor crowd out other kinds.
+    """Limits the lines of each kind in a minute, so that peers can neither fill the disk nor crowd
+    out other kinds.
 
-    A kind is one logging statement in the code, also in a library. For changes of state, it is their text.
+    A kind is one logging statement in the code, also in a library. For changes of state, it is
+    their text.
     """
 
     def __init__(self) -> None:
@@ -60,15 +74,18 @@ class LineBudget(logging.Filter):
         self._counts = Counter[object]()
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whether the line is written.  The last one of its kind says that it is the last."""
+        """Whether the line is written. The last one of its kind says that it is the last."""
         if (minute := record.created // 60) != self._minute:
             self._minute = minute
             self._counts.clear()
+
         kind = record.msg if record.name == STATE.name else (record.pathname, record.lineno)
         limit = MAX_WARNINGS if record.levelno >= logging.WARNING else MAX_NOTES
         self._counts[kind] += 1
         if self._counts[kind] == limit:
-            record.details = getattr(record, "details", {}) | {"left_out": "further such lines in this minute"}
+            record.details = getattr(record, "details", {}) | {
+                "left_out": "further such lines in this minute"
+            }
         return self._counts[kind] <= limit
 
 
@@ -84,7 +101,10 @@ class TextLines(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # the name is logging's
         """The line with its details."""
-        details = "".join(f" {name}={_format_value(value)}" for name, value in getattr(record, "details", {}).items())
+        details = "".join(
+            f" {name}={_format_value(value)}"
+            for name, value in getattr(record, "details", {}).items()
+        )
         return make_printable(super().formatMessage(record) + details)
 
 
@@ -93,15 +113,26 @@ class JsonLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The object, with the details as members of their own."""
-        at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        line = {"at": at, "level": record.levelname.lower(), "logger": record.name, "text": record.getMessage()}
+        at = (
+            datetime.fromtimestamp(record.created, UTC)
+            .isoformat(timespec="milliseconds")
+            .replace("+00:00", "Z")
+        )
+        line = {
+            "at": at,
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "text": record.getMessage(),
+        }
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
         return make_printable(msgspec.json.encode(line | getattr(record, "details", {})).decode())
 
 
 def _format_value(value: str | float) -> str:
-    """A value as text: in quotes if it has blanks or line breaks, so that no value can look like another line."""
+    """A value as text: in quotes if it has blanks or line breaks, so that no value can look like
+    another line.
+    """
     text = f"{value:.4g}" if isinstance(value, float) else str(value)
     if text.isprintable() and " " not in text and text:
         return text

@@ -15,7 +15,10 @@ def ignore_progress(step: str, share: float) -> None:
 
 
 def scale_progress(progress: Progress, start: float, stop: float) -> Progress:
-    """A progress callback for one part of an operation.  It maps the part's progress to the range `start` to `stop` of the whole."""
+    """A progress callback for one part of an operation.
+
+    It maps the part's progress to the range `start` to `stop` of the whole.
+    """
     return lambda step, share: progress(step, start + share * (stop - start))
 
 

@@ -1,7 +1,7 @@
 """Stopping on SIGTERM and SIGINT.
 
-No signal raises an exception in a process that is already closing.  That could leave a socket open, for which ZeroMQ would wait for ever.
-Such a signal limits the time for closing instead.
+No signal raises an exception in a process that is already closing. That could leave a socket open,
+for which ZeroMQ would wait for ever. Such a signal limits the time for closing instead.
 """
 
 from __future__ import annotations
@@ -15,18 +15,24 @@ from typing import NoReturn
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 CLOSING_S = 3.0
-"""Time that a closing process has left after a further signal.  One more signal ends it at once."""
+"""Time that a closing process has left after a further signal. One more signal ends it at once."""
 
 
 class Terminated(BaseException):
-    """SIGTERM arrived.  It unwinds the stack like KeyboardInterrupt, so that `with` blocks clean up."""
+    """SIGTERM arrived.
+
+    It unwinds the stack like KeyboardInterrupt, so that `with` blocks clean up.
+    """
 
 
 @contextmanager
 def raise_on_signal() -> Iterator[None]:
-    """Let the first signal during the block raise KeyboardInterrupt or Terminated.  Only the main thread may enter it.
+    """Let the first signal during the block raise KeyboardInterrupt or Terminated.
 
-    Until then, a signal that the process ignores stays ignored, as SIGINT in a shell's background job.
+    Only the main thread may enter it.
+
+    Until then, a signal that the process ignores stays ignored, as SIGINT in a shell's background
+    job.
     """
 
     def raise_once(number: int, _frame: FrameType | None) -> NoReturn:
@@ -45,7 +51,9 @@ def raise_on_signal() -> Iterator[None]:
 
 @contextmanager
 def stop_on_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Call `stop` for each signal during the block, after which the process is closing.  Only the main thread may enter it.
+    """Call `stop` for each signal during the block, after which the process is closing.
+
+    Only the main thread may enter it.
 
     `stop` may interrupt that thread anywhere, also in `stop` itself, so it must take no lock.
     """

@@ -14,4 +14,7 @@ def find_version(package: str) -> str:
 
 
 SOFTWARE_VERSION = find_version("drlctl")
-"""Empty if it is unknown. It is read at the start, because an upgrade changes the installed version under a running process."""
+"""Empty if it is unknown.
+
+It is read at the start, because an upgrade changes the installed version under a running process.
+"""

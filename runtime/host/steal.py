@@ -7,11 +7,18 @@ from typing import Any
 import psutil
 
 DISTURBING_STEAL = 0.03
-"""A measurement with at least this share of steal time is repeated and reported as disturbed. The value is chosen, not measured."""
+"""A measurement with at least this share of steal time is repeated and reported as disturbed.
+
+The value is chosen, not measured.
+"""
 LONG_S = 20.0
-"""A disturbed measurement that took at least this long is not repeated, because that would take minutes."""
+"""A disturbed measurement that took at least this long is not repeated, because that would take
+minutes.
+"""
 LEAST_S = 0.5
-"""Processor seconds below which no share is computed, because systems count in hundredths of seconds."""
+"""Processor seconds below which no share is computed, because systems count in hundredths of
+seconds.
+"""
 STATES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
 
 
@@ -27,7 +34,10 @@ class StealMeter:
 
 
 def compute_stolen_fraction(before: Any, after: Any) -> float | None:
-    """Share of steal time between two readings of psutil.cpu_times; None if it is not reported, or they are too close together."""
+    """Share of steal time between two readings of psutil.cpu_times.
+
+    The result is None if it is not reported, or they are too close together.
+    """
     if not hasattr(after, "steal"):
         return None
     spent = {state: getattr(after, state, 0.0) - getattr(before, state, 0.0) for state in STATES}

@@ -15,7 +15,8 @@ Reply = TypeVar("Reply")
 def map_in_threads(function: Callable[[Item], Reply], items: Iterable[Item]) -> list[Reply]:
     """The function's results, in the order of the items.
 
-    This is faster than a loop for functions that release Python's lock for most of their time: ONNX Runtime, and Pillow's codecs.
+    This is faster than a loop for functions that release Python's lock for most of their time: ONNX
+    Runtime, and Pillow's codecs.
     """
     with ThreadPoolExecutor(count_usable_cores()) as pool:
         return list(pool.map(function, items))

@@ -1,7 +1,8 @@
 """The recent audits of one lossy choice, and the test for its collapse.
 
-A choice has collapsed if its agreement with the full model has fallen to about half of what the build measured.
-A CUSUM test detects that (Page, Biometrika 41, 1954).  It cannot notice a loss that is limited to rare inputs.
+A choice has collapsed if its agreement with the full model has fallen to about half of what the
+build measured. A CUSUM test detects that (Page, Biometrika 41, 1954). It cannot notice a loss that
+is limited to rare inputs.
 """
 
 from __future__ import annotations
@@ -14,11 +15,16 @@ from drlctl.runtime.messages.common import Fraction, NotNegative
 
 NUM_KEPT = 200
 ALARM = math.log(100_000)
-"""The CUSUM threshold.  Five disagreements in a row reach it if the build measured 95 %, and 15 if it measured 70 %."""
+"""The CUSUM threshold.
+
+Five disagreements in a row reach it if the build measured 95 %, and 15 if it measured 70 %.
+"""
 MAX_EXPECTED = 0.95
 """No higher agreement is expected, because the build has only about a hundred examples."""
 WITHDRAWN_S = 3600.0
-"""Afterwards a choice is on probation: it is audited often, and unless audits agree first, one disagreement withdraws it again."""
+"""Afterwards a choice is on probation: it is audited often, and unless audits agree first, one
+disagreement withdraws it again.
+"""
 
 
 @dataclass(slots=True)
@@ -39,15 +45,21 @@ class AuditLog:
         return fmean(self.confidence_errors) if self.confidence_errors else None
 
     def add(self, credit: float, confidence_error: float | None, expected: float | None) -> None:
-        """Record an audit, and withdraw the choice if it has collapsed.  `expected`: its agreement in the build; None for no such test."""
+        """Record an audit, and withdraw the choice if it has collapsed.
+
+        `expected`: its agreement in the build; None for no such test.
+        """
         self.agreed = [*self.agreed, credit][-NUM_KEPT:]
         if confidence_error is not None:
             self.confidence_errors = [*self.confidence_errors, confidence_error][-NUM_KEPT:]
         if expected is None:
             return
+
         expected = min(expected, MAX_EXPECTED)
         collapsed = expected / 2
-        log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log((1 - collapsed) / (1 - expected))
+        log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log(
+            (1 - collapsed) / (1 - expected)
+        )
         self.suspicion = min(max(0.0, self.suspicion + log_likelihood_ratio), ALARM)
         if self.suspicion == ALARM:
             self.withdrawn_s = WITHDRAWN_S

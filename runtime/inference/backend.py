@@ -1,6 +1,7 @@
 """A backend: an inference server that computes the whole model for a node.
 
-The node keeps its own session of the model. That gives the reference responses, and computes while the server is not in use.
+The node keeps its own session of the model. That gives the reference responses, and computes while
+the server is not in use.
 
     not in use --- a check passes ------------------------> in use
     in use ------- a request or a check fails, or is late --> not in use
@@ -8,10 +9,11 @@ The node keeps its own session of the model. That gives the reference responses,
     quarantined -- PROBATION_CHECKS pass, or the owner deletes the quarantine's file --> not in use
 
 A check sends the probe, which is an input with known outputs, and the input of the latest request.
-Each new connection also begins with the probe, because it may lead to a server that has started with other weights.
+Each new connection also begins with the probe, because it may lead to a server that has started
+with other weights.
 
-An `Engine` (engine.py) wraps its session of the whole model in a `BackendSession`. The node's workers then call `run`, and a thread of
-runtime/node/workers/worker_process.py calls `check`.
+An `Engine` (engine.py) wraps its session of the whole model in a `BackendSession`. The node's
+workers then call `run`, and a thread of runtime/node/workers/worker_process.py calls `check`.
 """
 
 from __future__ import annotations
@@ -42,11 +44,19 @@ log = logging.getLogger(__name__)
 CHECK_LIMIT_S = 3.0
 """The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
-"""A response is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host."""
+"""A response is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a
+pause of the host.
+"""
 PROBATION_CHECKS = 300
-"""Clean checks that end a quarantine. They take 10 minutes or more, and find one wrong replica among 100 with a probability over 99.9 %."""
+"""Clean checks that end a quarantine.
+
+They take 10 minutes or more, and find one wrong replica among 100 with a probability over 99.9 %.
+"""
 REPLY_BYTES, BYTES_PER_VALUE = 1 << 20, 64
-"""A reply may have REPLY_BYTES, and BYTES_PER_VALUE for each value of the probe's outputs. Larger inputs get more in proportion."""
+"""A reply may have REPLY_BYTES, and BYTES_PER_VALUE for each value of the probe's outputs.
+
+Larger inputs get more in proportion.
+"""
 ROUNDING = 1e-6
 """The relative error of a few operations in float32."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
@@ -61,9 +71,18 @@ class _Probe(NamedTuple):
 
 
 class BackendSession:
-    """The whole model on a server, with the methods of its `local` session. Any thread may call `run`, and one at a time `check`."""
+    """The whole model on a server, with the methods of its `local` session.
 
-    def __init__(self, local: ProviderSession, manifest: Manifest, config: BackendConfig, example: Sequence[np.ndarray]) -> None:
+    Any thread may call `run`, and one at a time `check`.
+    """
+
+    def __init__(
+        self,
+        local: ProviderSession,
+        manifest: Manifest,
+        config: BackendConfig,
+        example: Sequence[np.ndarray],
+    ) -> None:
         self._local = local
         self._manifest = manifest
         self._config = config
@@ -76,8 +95,13 @@ class BackendSession:
         """Whether tensors go to the server as raw bytes, and not as JSON."""
         self._probe: _Probe | None = None
         self._latest: Feed | None = dict(zip(local.input_names, example, strict=True))
-        """The input of the latest request, at first `example`. None if no request has come since the last check."""
-        self.fallback = f"the server at {self._url} waits for a request whose response can be compared"
+        """The input of the latest request, at first `example`.
+
+        None if no request has come since the last check.
+        """
+        self.fallback = (
+            f"the server at {self._url} waits for a request whose response can be compared"
+        )
         """Why the server is not in use; empty while it is."""
         self._mark = Path(config.quarantine_dir, f"quarantine-{manifest.version}")
         """A file with which a quarantine outlasts the process."""
@@ -87,13 +111,17 @@ class BackendSession:
 
     @property
     def provider(self) -> str:
-        """The name of the provider that computes now: the backend, or the local session's while the server is not in use."""
+        """The name of the provider that computes now: the backend, or the local session's while the
+        server is not in use.
+        """
         if self.fallback:
             return self._local.provider
         return BACKEND
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
-        """Compute the outputs on the server, or locally if it is not in use or fails. The arguments are those of `ProviderSession.run`.
+        """Compute the outputs on the server, or locally if it is not in use or fails.
+
+        The arguments are those of `ProviderSession.run`.
 
         An input that also fails locally does not count as the server's fault.
         """
@@ -104,10 +132,13 @@ class BackendSession:
             error = exc
             if not exc.status:  # the input cannot be the cause
                 self._fall_back(exc)
+
         if outputs is None or self._checks_left:  # another thread may just have caught the server
             outputs = self._local.run(feed, frees_memory=frees_memory)
-        if error is not None and _are_finite(outputs):  # the input works locally, so the server is at fault
+        # The input works locally, so the server is at fault.
+        if error is not None and _are_finite(outputs):
             self._fall_back(error)
+
         self._latest = feed
         return outputs
 
@@ -122,6 +153,7 @@ class BackendSession:
         if self._is_marked and not self._mark.exists():
             self._is_marked = False
             self._checks_left = 0
+
         was_unused = bool(self.fallback)
         try:
             if was_unused:
@@ -133,16 +165,23 @@ class BackendSession:
                 if not self._checks_left:
                     with suppress(OSError):
                         self._mark.unlink()
-                raise BackendError(f"it gave wrong results, and must pass {PROBATION_CHECKS} checks; to skip them, delete {self._mark}")
+                raise BackendError(
+                    f"it gave wrong results, and must pass {PROBATION_CHECKS} checks; to skip them,"
+                    f" delete {self._mark}"
+                )
         except BackendError as exc:
             self._fall_back(exc)
             return
+
         if was_unused and not self._checks_left:
             log_state("a backend computes the model", {"url": self._url})
             self.fallback = ""
 
     def _compute_reference(self, feed: Feed | None) -> _Probe | None:
-        """The local outputs for an input; None if they are useless for a comparison, as when a detector finds nothing."""
+        """The local outputs for an input.
+
+        The result is None if they are useless for a comparison, as when a detector finds nothing.
+        """
         if feed is None or not _are_finite(list(feed.values())):
             return None
         try:
@@ -157,7 +196,10 @@ class BackendSession:
     def _negotiate(self, probe: _Probe) -> None:
         """Try binary tensors, which some servers take without saying so."""
         _close_all(self._idle)
-        self._is_binary = all(tensor.dtype != TEXT for tensor in (*self._manifest.own_inputs, *self._manifest.own_outputs))
+        self._is_binary = all(
+            tensor.dtype != TEXT
+            for tensor in (*self._manifest.own_inputs, *self._manifest.own_outputs)
+        )
         try:
             self._verify(probe)
         except BackendError as exc:
@@ -170,7 +212,10 @@ class BackendSession:
             self._compare(outputs, probe)
 
     def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
-        """If the outputs are wrong, quarantine the server and raise BackendError. That input becomes the probe."""
+        """If the outputs are wrong, quarantine the server and raise BackendError.
+
+        That input becomes the probe.
+        """
         difference = measure_deviation(outputs, probe.outputs)
         if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
             self._probe = probe
@@ -179,15 +224,27 @@ class BackendSession:
                 if self._config.quarantine_dir:
                     self._mark.touch()
                     self._is_marked = True
-            raise BackendError(f"its outputs differ by {difference.absolute:.1g}; serve the released model there, in float32")
+            raise BackendError(
+                f"its outputs differ by {difference.absolute:.1g}; serve the released model there,"
+                " in float32"
+            )
 
     def _is_stable(self, probe: _Probe) -> bool:
-        """Whether the reference outputs stay the same under rounding errors in the input. If not, a correct server may differ too."""
+        """Whether the reference outputs stay the same under rounding errors in the input.
+
+        If not, a correct server may differ too.
+        """
         rng = np.random.default_rng(0)
         floats = {name: tensor for name, tensor in probe.feed.items() if tensor.dtype.kind == "f"}
-        moved = {name: np.asarray(tensor * rng.normal(1, ROUNDING, tensor.shape), tensor.dtype) for name, tensor in floats.items()}
+        moved = {
+            name: np.asarray(tensor * rng.normal(1, ROUNDING, tensor.shape), tensor.dtype)
+            for name, tensor in floats.items()
+        }
         other = self._compute_reference({**probe.feed, **moved})
-        return other is not None and measure_deviation(other.outputs, probe.outputs).relative <= TOLERANCE
+        return (
+            other is not None
+            and measure_deviation(other.outputs, probe.outputs).relative <= TOLERANCE
+        )
 
     def _fall_back(self, error: BackendError) -> None:
         reason = f"the server at {self._url} is not used, because {error}"
@@ -196,34 +253,66 @@ class BackendSession:
         self.fallback = reason
 
     def _find_limit_s(self, feed: Feed) -> float:
-        """The time after which the server's response is late. An input that is larger than the probe gets more time in proportion."""
-        return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * self._measure_scale(feed)
+        """The time after which the server's response is late.
+
+        An input that is larger than the probe gets more time in proportion.
+        """
+        return min(
+            LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s
+        ) * self._measure_scale(feed)
 
     def _measure_scale(self, feed: Feed) -> float:
         assert self._probe
         return max(1.0, _count_values(feed.values()) / _count_values(self._probe.feed.values()))
 
     def _ask(self, feed: Feed, limit_s: float) -> list[np.ndarray] | None:
-        """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
+        """The server's outputs; None for an input that it need not take, such as a larger batch.
+
+        Raises BackendError.
+        """
         assert self._probe
-        has_probe_shapes = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
-        if not self._is_binary and not _are_finite(list(feed.values())):  # JSON has neither NaN nor infinity
+        has_probe_shapes = all(
+            feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items()
+        )
+
+        # JSON has neither NaN nor infinity.
+        if not self._is_binary and not _are_finite(list(feed.values())):
             return None
+
         try:
             outputs = self._send(feed, self._probe, limit_s)
         except BackendError as exc:
             if exc.status in BAD_REQUEST and not has_probe_shapes:
                 return None
             raise
-        if self._describe(outputs, has_probe_shapes) != self._describe(self._probe.outputs, has_probe_shapes) or not _are_finite(outputs):
-            raise BackendError("its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK)
+
+        if self._describe(outputs, has_probe_shapes) != self._describe(
+            self._probe.outputs, has_probe_shapes
+        ) or not _are_finite(outputs):
+            raise BackendError(
+                "its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK
+            )
         return outputs
 
     def _describe(self, outputs: list[np.ndarray], has_probe_shapes: bool) -> list[object]:
-        """The types and shapes of outputs, to compare with the probe's. Where shapes may differ, only their dimensions are counted."""
-        has_fixed_shapes = has_probe_shapes and not self._manifest.variants[self._manifest.full_variant].varying
-        as_declared = [own.allows(tensor.shape) for own, tensor in zip(self._manifest.own_outputs, outputs, strict=False)]
-        return [as_declared, [(tensor.dtype, tensor.shape if has_fixed_shapes else tensor.ndim) for tensor in outputs]]
+        """The types and shapes of outputs, to compare with the probe's.
+
+        Where shapes may differ, only their dimensions are counted.
+        """
+        has_fixed_shapes = (
+            has_probe_shapes and not self._manifest.variants[self._manifest.full_variant].varying
+        )
+        as_declared = [
+            own.allows(tensor.shape)
+            for own, tensor in zip(self._manifest.own_outputs, outputs, strict=False)
+        ]
+        return [
+            as_declared,
+            [
+                (tensor.dtype, tensor.shape if has_fixed_shapes else tensor.ndim)
+                for tensor in outputs
+            ],
+        ]
 
     def _send(self, feed: Feed, probe: _Probe, limit_s: float) -> list[np.ndarray]:
         """Use an idle connection, or a new one if there is none or the server has closed it."""
@@ -231,27 +320,43 @@ class BackendSession:
             with suppress(IndexError):  # no connection is idle
                 return self._infer(self._idle.pop(), feed, limit_s, keeps_connection=True)
         except BackendError as exc:
-            was_closed = isinstance(exc.__cause__, OSError) and not isinstance(exc.__cause__, TimeoutError)
+            was_closed = isinstance(exc.__cause__, OSError) and not isinstance(
+                exc.__cause__, TimeoutError
+            )
             if not was_closed:
                 raise
+
         connection = BackendConnection(self._url, self._config)
         try:
-            self._compare(self._infer(connection, probe.feed, limit_s, keeps_connection=False), probe)
+            self._compare(
+                self._infer(connection, probe.feed, limit_s, keeps_connection=False), probe
+            )
         except BackendError:
             connection.close()
             raise
         return self._infer(connection, feed, limit_s, keeps_connection=True)
 
-    def _infer(self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps_connection: bool) -> list[np.ndarray]:
-        """Send one request. `keeps_connection`: afterwards, put the connection among the idle ones, where any thread may take it."""
+    def _infer(
+        self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps_connection: bool
+    ) -> list[np.ndarray]:
+        """Send one request.
+
+        `keeps_connection`: afterwards, put the connection among the idle ones, where any thread may
+        take it.
+        """
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         assert self._probe
-        max_bytes = (REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)) * self._measure_scale(feed)
-        outputs = connection.infer(inputs, limit_s, int(min(max_bytes, MAX_TENSOR_BYTES)), is_binary=self._is_binary)
+        max_bytes = (
+            REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)
+        ) * self._measure_scale(feed)
+        outputs = connection.infer(
+            inputs, limit_s, int(min(max_bytes, MAX_TENSOR_BYTES)), is_binary=self._is_binary
+        )
         self._durations_s.append(time.perf_counter() - began_at_s)
         if keeps_connection and connection.is_open:
             self._idle.append(connection)
+
         names = self._manifest.output_names
         if outputs.keys() >= set(names):
             return [outputs[name] for name in names]

@@ -1,6 +1,7 @@
 """An HTTP connection to one model of an inference server, such as Triton or KServe.
 
-Source: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md, with Triton's extension for binary tensors.
+Source: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md, with
+Triton's extension for binary tensors.
 """
 
 from __future__ import annotations
@@ -22,13 +23,20 @@ import numpy as np
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.providers import BackendConfig
-from drlctl.runtime.inference.sessions import RunCancelled, raise_if_cancelled, wait_unless_cancelled
+from drlctl.runtime.inference.sessions import (
+    RunCancelled,
+    raise_if_cancelled,
+    wait_unless_cancelled,
+)
 
 JSON_LENGTH = "Inference-Header-Content-Length"
 
 
 class BackendError(SystemFailure):
-    """The server gave no usable response. `status`: the HTTP status if the input may be the cause, else 0."""
+    """The server gave no usable response.
+
+    `status`: the HTTP status if the input may be the cause, else 0.
+    """
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -48,7 +56,10 @@ class _ServerResponse(msgspec.Struct):
 
 
 class BackendConnection:
-    """One connection, for one thread at a time. It connects with the first request, and cannot be used after an error."""
+    """One connection, for one thread at a time.
+
+    It connects with the first request, and cannot be used after an error.
+    """
 
     def __init__(self, url: str, config: BackendConfig) -> None:
         self._url = urlsplit(url)
@@ -56,16 +67,24 @@ class BackendConnection:
         self._http: http.client.HTTPConnection | None = None
         self._headers: dict[str, str] = {}
 
-    def infer(self, inputs: Mapping[str, np.ndarray], limit_s: float, max_bytes: int, *, is_binary: bool) -> dict[str, np.ndarray]:
-        """The outputs by their names. Raises BackendError, at the latest after `limit_s`, and RunCancelled. `max_bytes` bounds the reply.
+    def infer(
+        self, inputs: Mapping[str, np.ndarray], limit_s: float, max_bytes: int, *, is_binary: bool
+    ) -> dict[str, np.ndarray]:
+        """The outputs by their names.
 
-        It uses a thread, because a socket's timeout covers neither a name server nor a peer that sends byte by byte.
+        Raises BackendError, at the latest after `limit_s`, and RunCancelled. `max_bytes` bounds the
+        reply.
+
+        It uses a thread, because a socket's timeout covers neither a name server nor a peer that
+        sends byte by byte.
         """
         outputs = Future[dict[str, np.ndarray]]()
 
         def exchange() -> None:
             try:
-                outputs.set_result(self._post(*_encode_request(inputs, is_binary), limit_s, max_bytes))
+                outputs.set_result(
+                    self._post(*_encode_request(inputs, is_binary), limit_s, max_bytes)
+                )
             except Exception as exc:  # noqa: BLE001  # the caller's thread raises it
                 self.close()
                 outputs.set_exception(exc)
@@ -75,7 +94,8 @@ class BackendConnection:
             wait_unless_cancelled(limit_s, outputs)
             return outputs.result(0.0)
         except (TimeoutError, RunCancelled) as exc:
-            # The shutdown wakes the thread. It bypasses the method of a TLS socket, which drops state that the thread still uses.
+            # The shutdown wakes the thread. It bypasses the method of a TLS socket, which drops
+            # state that the thread still uses.
             if self._http is not None and (opened := self._http.sock) is not None:
                 with suppress(OSError):
                     socket.socket.shutdown(opened, socket.SHUT_RDWR)
@@ -87,7 +107,9 @@ class BackendConnection:
         except OSError as exc:
             raise BackendError(f"it cannot be reached: {exc}") from exc
         except Exception as exc:  # HTTP, JSON and numpy have errors of many kinds
-            raise BackendError(f"its response does not follow the Open Inference Protocol: {self._quote(exc)}") from exc
+            raise BackendError(
+                f"its response does not follow the Open Inference Protocol: {self._quote(exc)}"
+            ) from exc
 
     @property
     def is_open(self) -> bool:
@@ -100,35 +122,53 @@ class BackendConnection:
             self._http.close()
 
     def _quote(self, said: object) -> str:
-        """The server's words for an error message. A server may echo its token in any encoding, so then they are left out."""
+        """The server's words for an error message.
+
+        A server may echo its token in any encoding, so then they are left out.
+        """
         return "see the server's log" if self._config.token_file else f"{said!r:.200}"
 
     def _connect(self, limit_s: float) -> http.client.HTTPConnection:
-        """Make a connection. The token and the certificates are read each time, because they get renewed."""
+        """Make a connection.
+
+        The token and the certificates are read each time, because they get renewed.
+        """
         if self._config.token_file:
-            self._headers["Authorization"] = "Bearer " + "".join(Path(self._config.token_file).read_text("latin-1").split())
+            self._headers["Authorization"] = "Bearer " + "".join(
+                Path(self._config.token_file).read_text("latin-1").split()
+            )
         if self._url.scheme == "http":
             return http.client.HTTPConnection(self._url.netloc, timeout=limit_s)
         context = ssl.create_default_context(cafile=self._config.ca_file or None)
         return http.client.HTTPSConnection(self._url.netloc, timeout=limit_s, context=context)
 
-    def _post(self, body: bytes, headers: dict[str, str], limit_s: float, max_bytes: int) -> dict[str, np.ndarray]:
+    def _post(
+        self, body: bytes, headers: dict[str, str], limit_s: float, max_bytes: int
+    ) -> dict[str, np.ndarray]:
         self._http = self._http or self._connect(limit_s)
         if self._http.sock is not None:
             self._http.sock.settimeout(limit_s)
+
         self._http.request("POST", f"{self._url.path}/infer", body, self._headers | headers)
         with self._http.getresponse() as response:
             if response.status != http.HTTPStatus.OK:
                 raise BackendError(
-                    f"it returned {response.status}: {self._quote(response.read(200).decode(errors='replace'))}", response.status
+                    f"it returned {response.status}:"
+                    f" {self._quote(response.read(200).decode(errors='replace'))}",
+                    response.status,
                 )
             result = response.read(max_bytes)
             if response.read(1):
                 raise BackendError(f"its response has more than {max_bytes} bytes", response.status)
-        return _decode_response(memoryview(result), int(response.getheader(JSON_LENGTH, len(result))))
+
+        return _decode_response(
+            memoryview(result), int(response.getheader(JSON_LENGTH, len(result)))
+        )
 
 
-def _encode_request(inputs: Mapping[str, np.ndarray], is_binary: bool) -> tuple[bytes, dict[str, str]]:
+def _encode_request(
+    inputs: Mapping[str, np.ndarray], is_binary: bool
+) -> tuple[bytes, dict[str, str]]:
     """The body and its headers."""
     described = []
     for name, tensor in inputs.items():
@@ -136,7 +176,15 @@ def _encode_request(inputs: Mapping[str, np.ndarray], is_binary: bool) -> tuple[
             values = {"parameters": {"binary_data_size": tensor.nbytes}}
         else:
             values = {"data": tensor.ravel().tolist()}
-        described.append({"name": name, "datatype": DATATYPE_NAMES.get(tensor.dtype.name, BYTES), "shape": tensor.shape, **values})
+        described.append(
+            {
+                "name": name,
+                "datatype": DATATYPE_NAMES.get(tensor.dtype.name, BYTES),
+                "shape": tensor.shape,
+                **values,
+            }
+        )
+
     if not is_binary:
         return msgspec.json.encode({"inputs": described}), {"Content-Type": "application/json"}
     text = msgspec.json.encode({"inputs": described, "parameters": {"binary_data_output": True}})

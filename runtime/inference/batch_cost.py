@@ -19,7 +19,10 @@ from drlctl.runtime.inference.batching import fit_fixed_fraction
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 
 MAX_BATCH = 32
-"""The largest batch that a node chooses by itself. At f = 0.9, twice as many would add only 12 %."""
+"""The largest batch that a node chooses by itself.
+
+At f = 0.9, twice as many would add only 12 %.
+"""
 MIN_GAIN = 1.1
 """The batch size doubles while that raises the throughput by this factor."""
 MIN_FIXED_FRACTION = 0.25
@@ -40,10 +43,14 @@ class Effort(NamedTuple):
 
 
 ON_CPU = Effort(least_size=2, size_s=0.1, summarise=min)
-"""Batches seldom pay on a CPU, and measuring delays a node's start. Other processes interrupt runs."""
+"""Batches seldom pay on a CPU, and measuring delays a node's start.
+
+Other processes interrupt runs.
+"""
 ON_ACCELERATOR = Effort(least_size=8, size_s=1.0, summarise=median_low)
 """If noise hid the gain here, the node would lose much of its throughput for good.
-The fastest run would favour the small sizes, which get more runs."""
+The fastest run would favour the small sizes, which get more runs.
+"""
 
 
 class BatchCost(NamedTuple):
@@ -58,7 +65,9 @@ def measure_batches(
     max_batch: int | None = None,
     effort: Effort = ON_ACCELERATOR,
 ) -> BatchCost:
-    """Time batches of 1, 2, 4 ... requests: up to `max_batch`, or by default for as long as it pays."""
+    """Time batches of 1, 2, 4 ... requests: up to `max_batch`, or by default for as long as it
+    pays.
+    """
     time_size_s = partial(_time_size_s, time_batch_s, effort)
     times_s = {1: time_size_s(1)}
     size = 1

@@ -1,10 +1,11 @@
 """Batching: configuration, cost model, and conversion of requests' tensors to batches.
 
-A batch of n rows takes less than n times as long as one row. To first order it takes fixed + n * per-item seconds, so throughput
-approaches 1 / per-item, and the latency of each row grows with n.
+A batch of n rows takes less than n times as long as one row. To first order it takes fixed + n *
+per-item seconds, so throughput approaches 1 / per-item, and the latency of each row grows with n.
 
-Sources: affine cost of a batch (batching profiles): Shen et al., Nexus, SOSP 2019. Adaptive batching under a latency bound, and delayed
-batching: Crankshaw et al., Clipper, NSDI 2017, section 4.3.
+Sources: affine cost of a batch (batching profiles): Shen et al., Nexus, SOSP 2019. Adaptive
+batching under a latency bound, and delayed batching: Crankshaw et al., Clipper, NSDI 2017, section
+4.3.
 """
 
 from __future__ import annotations
@@ -24,16 +25,25 @@ class BatchingConfig(Config, kw_only=True):
     """How a node forms batches of the requests that wait."""
 
     max_batch: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
-    """Maximum batch size. 1 disables batching. Default: measured for each model, and 1 on emulated or simulated tiers."""
+    """Maximum batch size. 1 disables batching.
+
+    Default: measured for each model, and 1 on emulated or simulated tiers.
+    """
     max_hold_s: NotNegative = 0.0
     """Time that an idle worker waits for more requests before it starts a batch."""
     max_stretch_s: NotNegative = 0.0
-    """Additional time that a batch may take, compared with its first request alone, while another tenant's request waits.
+    """Additional time that a batch may take, compared with its first request alone, while another
+    tenant's request waits.
 
-    With N tenants a waiting tenant's turn comes at most (N - 1) times this later than without batching.  A batch that began while
-    nothing else waited runs to its end.  With 0, no batch of several forms while another tenant's request waits."""
+    With N tenants a waiting tenant's turn comes at most (N - 1) times this later than without
+    batching. A batch that began while nothing else waited runs to its end. With 0, no batch of
+    several forms while another tenant's request waits.
+    """
     fixed_fraction: Fraction | None = None
-    """Share of a request's time that a batch pays only once. Default: measured when the node starts."""
+    """Share of a request's time that a batch pays only once.
+
+    Default: measured when the node starts.
+    """
 
 
 DEFAULT_BATCHING = BatchingConfig()
@@ -43,15 +53,18 @@ def estimate_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> fl
     """Seconds for a batch of `num_rows`, if one row takes `alone_s`.
 
     alone_s * (f + (1 - f) * n), so batching increases throughput at most 1 / (1 - f) times.
-    Source: Nexus, SOSP 2019, alpha * n + beta with alpha = (1 - f) * alone_s and beta = f * alone_s.
+    Source: Nexus, SOSP 2019, alpha * n + beta with alpha = (1 - f) * alone_s and beta = f *
+    alone_s.
     """
     return alone_s * (fixed_fraction + (1.0 - fixed_fraction) * num_rows)
 
 
 def fit_fixed_fraction(seconds: Sequence[float]) -> float:
-    """The share f of `estimate_batch_s` that fits measured durations best. seconds[i] is the duration of a batch of i + 1 rows.
+    """The share f of `estimate_batch_s` that fits measured durations best. seconds[i] is the
+    duration of a batch of i + 1 rows.
 
-    Least squares in units of the first, which is assumed to be exact: s_n / s_1 - n = f (1 - n). Limited to 0..1.
+    Least squares in units of the first, which is assumed to be exact: s_n / s_1 - n = f (1 - n).
+    Limited to 0..1.
     Raises ValueError for fewer than two measurements, or one that is not positive.
     """
     if len(seconds) < 2 or not min(seconds) > 0:
@@ -63,7 +76,10 @@ def fit_fixed_fraction(seconds: Sequence[float]) -> float:
 
 
 def stack(requests: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
-    """Convert the tensors of n requests with equal shapes, each [1, ...], to tensors [n, ...].  Row i belongs to request i."""
+    """Convert the tensors of n requests with equal shapes, each [1, ...], to tensors [n, ...].
+
+    Row i belongs to request i.
+    """
     return [np.concatenate(column) for column in zip(*requests, strict=True)]
 
 
@@ -74,5 +90,7 @@ def unstack(tensors: Sequence[np.ndarray], num_rows: int) -> list[list[np.ndarra
     """
     for tensor in tensors:
         if tensor.ndim == 0 or tensor.shape[0] != num_rows:
-            raise InvalidTensor(f"expected an output with {num_rows} rows, got shape {list(tensor.shape)}")
+            raise InvalidTensor(
+                f"expected an output with {num_rows} rows, got shape {list(tensor.shape)}"
+            )
     return [[tensor[row : row + 1] for tensor in tensors] for row in range(num_rows)]

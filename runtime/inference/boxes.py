@@ -1,7 +1,9 @@
-"""Reads the objects from a detector's outputs (`find_objects`), and scores them against expected ones (`match_objects`).
+"""Reads the objects from a detector's outputs (`find_objects`), and scores them against expected
+ones (`match_objects`).
 
-An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.  Outputs do not show their layout, so
-a model names it.  To add a layout, add an entry to `LAYOUTS`.  N is the number of candidates, and K that of classes.
+An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.
+Outputs do not show their layout, so a model names it. To add a layout, add an entry to `LAYOUTS`. N
+is the number of candidates, and K that of classes.
 """
 
 from __future__ import annotations
@@ -17,14 +19,19 @@ from drlctl.runtime.errors import InvalidTensor, describe_unknown_name
 MIN_IOU = 0.5
 """Smallest IoU of a found object with the expected one.
 
-Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.2."""
+Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.2.
+"""
 STRIDES = (8, 16, 32)
 """Pixels between YOLO's candidates at its three scales."""
-ANCHORS = np.array([[12, 16, 19, 36, 40, 28], [36, 75, 76, 55, 72, 146], [142, 110, 192, 243, 459, 401]]).reshape(3, 3, 2)
-"""YOLOv7's widths and heights at each scale.  Source: its cfg/deploy/yolov7.yaml."""
+ANCHORS = np.array(
+    [[12, 16, 19, 36, 40, 28], [36, 75, 76, 55, 72, 146], [142, 110, 192, 243, 459, 401]]
+).reshape(3, 3, 2)
+"""YOLOv7's widths and heights at each scale. Source: its cfg/deploy/yolov7.yaml."""
 
 SIZE_INPUT = "orig_target_sizes"
-"""The second input of D-FINE and RT-DETR, int64 [1, 2]: the width and height to which they scale their boxes."""
+"""The second input of D-FINE and RT-DETR, int64 [1, 2]: the width and height to which they scale
+their boxes.
+"""
 UNUSED_ROW = -1.0
 """The confidence with which some detectors fill their list of objects."""
 
@@ -39,10 +46,15 @@ class _Candidates(NamedTuple):
     probabilities: np.ndarray  # [N, K]
 
     def choose_classes(self, min_confidence: float) -> np.ndarray:
-        """The confident candidates with their most likely class, [N, 6].  Finding the classes of all would take milliseconds."""
+        """The confident candidates with their most likely class, [N, 6].
+
+        Finding the classes of all would take milliseconds.
+        """
         confidences = self.probabilities.max(axis=1)
         kept = confidences > min_confidence
-        return np.column_stack([self.corners[kept], self.probabilities[kept].argmax(axis=1), confidences[kept]])
+        return np.column_stack(
+            [self.corners[kept], self.probabilities[kept].argmax(axis=1), confidences[kept]]
+        )
 
 
 class Layout(NamedTuple):
@@ -51,24 +63,39 @@ class Layout(NamedTuple):
     shapes: str
     """Describes the outputs for users."""
     outputs: tuple[tuple[str, ...], ...]
-    """For each tensor that `read` takes, the names that it may have.  Empty: it takes the first outputs, whatever their names are."""
+    """For each tensor that `read` takes, the names that it may have.
+
+    Empty: it takes the first outputs, whatever their names are.
+    """
     read: Callable[..., np.ndarray | _Candidates]
-    """The input's size, and the tensors -> all candidates, as [N, 6] if each has one class.  Raises ValueError for other shapes."""
+    """The input's size, and the tensors -> all candidates, as [N, 6] if each has one class.
+
+    Raises ValueError for other shapes.
+    """
     has_duplicates: bool
     """Whether it needs non-maximum suppression."""
     classes: tuple[int, int] | None = None
-    """(class axis of the first tensor, number of values on it that are no classes).  None: the detector returns class numbers."""
+    """(class axis of the first tensor, number of values on it that are no classes).
+
+    None: the detector returns class numbers.
+    """
     num_unnamed: int = 1
     """The number of tensors, if `outputs` is empty."""
 
 
-def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *, with_duplicates: bool = False) -> np.ndarray:
+def find_objects(
+    outputs: Sequence[np.ndarray], reading: Reading, size: Size, *, with_duplicates: bool = False
+) -> np.ndarray:
     """The confident objects of one image, the most likely first: float32 [number of objects, 6].
 
-    `outputs`: all outputs of the model.  Raises InvalidTensor if they do not have the layout of `reading`.
+    `outputs`: all outputs of the model. Raises InvalidTensor if they do not have the layout of
+    `reading`.
     """
     if reading.boxes not in LAYOUTS:
-        raise InvalidTensor(describe_unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS)))
+        raise InvalidTensor(
+            describe_unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS))
+        )
+
     layout = LAYOUTS[reading.boxes]
     try:
         found = layout.read(size, *(outputs[index] for index in reading.outputs))
@@ -76,7 +103,10 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *,
             found = found.choose_classes(reading.min_confidence)
     except (ValueError, IndexError, TypeError) as exc:
         shapes = ", ".join(str(list(tensor.shape)) for tensor in outputs)
-        raise InvalidTensor(f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}") from exc
+        raise InvalidTensor(
+            f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}"
+        ) from exc
+
     found = found[found[:, 5] > reading.min_confidence].astype(np.float64)
     found = found[np.argsort(-found[:, 5], kind="stable")]
     if reading.max_overlap < 1 and not with_duplicates:
@@ -86,15 +116,21 @@ def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *,
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
     """Whether the tensors of a message are one result of `find_objects`."""
-    return [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors] == [("float32", (6,))] and bool(np.isfinite(tensors[0]).all())
+    return [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors] == [
+        ("float32", (6,))
+    ] and bool(np.isfinite(tensors[0]).all())
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
-    """F1 score of found objects [N, 6], the most confident first.  Each may match one expected object of its class."""
+    """F1 score of found objects [N, 6], the most confident first.
+
+    Each may match one expected object of its class.
+    """
     found = found[found[:, 5] > 0]
     expected = expected[expected[:, 5] > 0]
     if not len(found) or not len(expected):
         return float(len(found) == len(expected))
+
     overlaps = _compute_overlaps(found, expected)
     num_matched = 0
     for row in overlaps:
@@ -105,7 +141,11 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
-    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely first.  Further columns stay."""
+    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely
+    first.
+
+    Further columns stay.
+    """
     kept = [found[:0]]
     while len(found):
         best = found[:1]
@@ -117,7 +157,9 @@ def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
 
 def _compute_overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     """IoU of objects [N, 6] and [M, 6], and 0 for those of different classes: [N, M]."""
-    sides = np.minimum(some[:, None, 2:4], others[None, :, 2:4]) - np.maximum(some[:, None, :2], others[None, :, :2])
+    sides = np.minimum(some[:, None, 2:4], others[None, :, 2:4]) - np.maximum(
+        some[:, None, :2], others[None, :, :2]
+    )
     shared = np.clip(sides, 0, None).prod(axis=2)
     areas, other_areas = ((each[:, 2:4] - each[:, :2]).prod(axis=1) for each in (some, others))
     union = areas[:, None] + other_areas[None] - shared
@@ -139,15 +181,25 @@ def _read_yolov8_rows(size: Size, output: np.ndarray) -> _Candidates:
 
 def _read_yolov5(size: Size, output: np.ndarray) -> _Candidates:
     rows = _as_table(output)
-    return _Candidates(_to_corners(rows[:, :4]), _check_range(rows[:, 4:5]) * _check_range(rows[:, 5:]))
+    return _Candidates(
+        _to_corners(rows[:, :4]), _check_range(rows[:, 4:5]) * _check_range(rows[:, 5:])
+    )
 
 
 def _read_yolox(size: Size, output: np.ndarray) -> _Candidates:
-    """Centres are relative to their cell, and sizes are logarithms.  Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1."""
+    """Centres are relative to their cell, and sizes are logarithms.
+
+    Source: Ge et al., "YOLOX", arXiv:2107.08430, section 2.1.
+    """
     rows = _as_table(output)
     cells = list_yolo_cells(size)
     strides = cells[:, 2:]
-    return _read_yolov5(size, np.hstack([(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]))
+    return _read_yolov5(
+        size,
+        np.hstack(
+            [(rows[:, :2] + cells[:, :2]) * strides, np.exp(rows[:, 2:4]) * strides, rows[:, 4:]]
+        ),
+    )
 
 
 def _read_yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
@@ -157,7 +209,8 @@ def _read_yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
         _, _, height, width = grid.shape
         if (height, width) != (size[0] // stride, size[1] // stride):
             raise ValueError("expected the finest grid first")
-        # `rows` is [3 anchors, H, W, 5 + K], and `cells` has the column and row of each cell, [H, W, 2].
+        # `rows` is [3 anchors, H, W, 5 + K], and `cells` has the column and row of each cell,
+        # [H, W, 2].
         rows = grid.reshape(3, -1, height, width).transpose(0, 2, 3, 1).astype(np.float32)
         cells = np.dstack(np.meshgrid(range(width), range(height)))
         rows[..., :2] = (2 * rows[..., :2] - 0.5 + cells) * stride
@@ -177,7 +230,9 @@ def _read_rows(size: Size, output: np.ndarray) -> np.ndarray:
 
 
 def _read_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
-    return _Candidates(_to_pixels(_to_corners(_as_table(boxes)), size), softmax(_as_table(logits))[:, :-1])
+    return _Candidates(
+        _to_pixels(_to_corners(_as_table(boxes)), size), softmax(_as_table(logits))[:, :-1]
+    )
 
 
 def _read_rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candidates:
@@ -190,20 +245,35 @@ def _read_ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
     return _Candidates(_to_pixels(_as_table(boxes), size), probabilities)
 
 
-def _read_tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+def _read_tensorflow(
+    size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray
+) -> np.ndarray:
     """Its corners are in the order y1, x1, y2, x2."""
-    return _read_torchvision(size, _to_pixels(_as_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores)
+    return _read_torchvision(
+        size, _to_pixels(_as_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores
+    )
 
 
-def _read_torchvision(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+def _read_torchvision(
+    size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray
+) -> np.ndarray:
     x1, y1, x2, y2 = _as_table(boxes).T
-    return np.column_stack([x1, y1, x2, y2, classes.reshape(-1), _check_range(scores.reshape(-1), UNUSED_ROW)])
+    return np.column_stack(
+        [x1, y1, x2, y2, classes.reshape(-1), _check_range(scores.reshape(-1), UNUSED_ROW)]
+    )
 
 
 def list_yolo_cells(size: Size) -> np.ndarray:
     """Column, row and stride of each cell of YOLO's three grids: [N, 3]."""
-    grids = [np.mgrid[: size[0] // stride, : size[1] // stride].reshape(2, -1) for stride in STRIDES]
-    return np.vstack([np.column_stack([x, y, np.full(len(x), stride)]) for (y, x), stride in zip(grids, STRIDES, strict=True)])
+    grids = [
+        np.mgrid[: size[0] // stride, : size[1] // stride].reshape(2, -1) for stride in STRIDES
+    ]
+    return np.vstack(
+        [
+            np.column_stack([x, y, np.full(len(x), stride)])
+            for (y, x), stride in zip(grids, STRIDES, strict=True)
+        ]
+    )
 
 
 def _as_table(tensor: np.ndarray) -> np.ndarray:
@@ -214,7 +284,10 @@ def _as_table(tensor: np.ndarray) -> np.ndarray:
 
 
 def _check_range(probabilities: np.ndarray, lowest: float = -0.1) -> np.ndarray:
-    """Raises ValueError for values that are clearly no probabilities, such as logits.  Quantised ones can be a little off."""
+    """Raises ValueError for values that are clearly no probabilities, such as logits.
+
+    Quantised ones can be a little off.
+    """
     if probabilities.max(initial=0) > 1.1 or probabilities.min(initial=0) < lowest:
         raise ValueError("expected probabilities")
     return probabilities
@@ -234,19 +307,61 @@ def _to_pixels(corners: np.ndarray, size: Size) -> np.ndarray:
 _DETR_OUTPUTS = (("logits", "pred_logits", "labels"), ("pred_boxes", "boxes", "dets"))
 
 LAYOUTS = {
-    "yolov8": Layout("[1, 4 + K, N]: centre and size in pixels, then probabilities", (), _read_yolov8, True, (-2, 4)),
-    "yolov8-rows": Layout("[1, N, 4 + K] with the same values", (), _read_yolov8_rows, True, (-1, 4)),
-    "yolov5": Layout(
-        "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then probabilities", (), _read_yolov5, True, (-1, 5)
+    "yolov8": Layout(
+        "[1, 4 + K, N]: centre and size in pixels, then probabilities",
+        (),
+        _read_yolov8,
+        True,
+        (-2, 4),
     ),
-    "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _read_yolox, True, (-1, 5)),
-    "yolov7": Layout("three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first", (), _read_yolov7, True, num_unnamed=3),
-    "yolo-nas": Layout("[N, 7]: number of the image, corners in pixels, probability and class", (), _read_yolo_nas, False),
+    "yolov8-rows": Layout(
+        "[1, N, 4 + K] with the same values", (), _read_yolov8_rows, True, (-1, 4)
+    ),
+    "yolov5": Layout(
+        "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then"
+        " probabilities",
+        (),
+        _read_yolov5,
+        True,
+        (-1, 5),
+    ),
+    "yolox": Layout(
+        "[1, N, 5 + K] as yolov5, but relative to the cells of a grid",
+        (),
+        _read_yolox,
+        True,
+        (-1, 5),
+    ),
+    "yolov7": Layout(
+        "three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first",
+        (),
+        _read_yolov7,
+        True,
+        num_unnamed=3,
+    ),
+    "yolo-nas": Layout(
+        "[N, 7]: number of the image, corners in pixels, probability and class",
+        (),
+        _read_yolo_nas,
+        False,
+    ),
     "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _read_rows, False),
-    "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_detr, False, (-1, 1)),
-    "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_rt_detr, False, (-1, 0)),
+    "detr": Layout(
+        "logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]",
+        _DETR_OUTPUTS,
+        _read_detr,
+        False,
+        (-1, 1),
+    ),
+    "rt-detr": Layout(
+        "logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_rt_detr, False, (-1, 0)
+    ),
     "ssd": Layout(
-        "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]", (("scores",), ("boxes",)), _read_ssd, True, (-1, 0)
+        "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]",
+        (("scores",), ("boxes",)),
+        _read_ssd,
+        True,
+        (-1, 0),
     ),
     "tensorflow": Layout(
         "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
@@ -255,7 +370,14 @@ LAYOUTS = {
         False,
     ),
     "torchvision": Layout(
-        "boxes [N, 4] in pixels, labels [N] and scores [N]", (("boxes",), ("labels",), ("scores",)), _read_torchvision, False
+        "boxes [N, 4] in pixels, labels [N] and scores [N]",
+        (("boxes",), ("labels",), ("scores",)),
+        _read_torchvision,
+        False,
     ),
 }
-"""Layouts by name.  Four give boxes as shares of the input's size: detr and rt-detr as centre and size, ssd and tensorflow as corners."""
+"""Layouts by name.
+
+Four give boxes as shares of the input's size: detr and rt-detr as centre and size, ssd and
+tensorflow as corners.
+"""

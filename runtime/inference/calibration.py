@@ -1,8 +1,8 @@
 """Calibration of a cascade: which of a cheap classifier's predictions are safe enough to deliver.
 
-The margin of a prediction is the difference between its two largest logits. A check is the margin of
-a prediction that has been compared with the full model's, and is negative if the two disagree.
-A logistic curve through the checks turns any margin into a risk of disagreement.
+The margin of a prediction is the difference between its two largest logits. A check is the margin
+of a prediction that has been compared with the full model's, and is negative if the two disagree. A
+logistic curve through the checks turns any margin into a risk of disagreement.
 
 Requests are checked because of their margin or by chance, so the checks need no weights.
 Source: Platt, "Probabilistic outputs for support vector machines", 1999.
@@ -21,7 +21,10 @@ from drlctl.runtime.artifacts.examples import sample_indices
 from drlctl.runtime.artifacts.reading import Reading, sigmoid
 
 WINDOW = 400
-"""The number of recent margins and checks that count. A longer window would follow new classes too slowly."""
+"""The number of recent margins and checks that count.
+
+A longer window would follow new classes too slowly.
+"""
 MIN_CHECKS = 20
 """With fewer checks, every request escalates."""
 REFRESH_AFTER = 25
@@ -29,15 +32,22 @@ REFRESH_AFTER = 25
 PRIOR_WEIGHT = 0.3
 """Pulls the curve towards a risk of one half, so that a few lucky checks prove little."""
 MARGIN_POWER = 0.75
-"""The curve is logistic in this power of the margin, because the full model can disagree even with a very confident prediction.
-For a target of 99 % on the Grocery Store data set, a power of 1 reached 98.7 to 99.0 %, and this one 99.0 to 99.2 %."""
+"""The curve is logistic in this power of the margin, because the full model can disagree even with
+a very confident prediction. For a target of 99 % on the Grocery Store data set, a power of 1
+reached 98.7 to 99.0 %, and this one 99.0 to 99.2 %.
+"""
 NEWTON_STEPS = 12
 LOGIT_RANGE = 30.0
-"""Logits are raised to this distance from the largest. Probabilities of 0 would otherwise give huge ones."""
+"""Logits are raised to this distance from the largest.
+
+Probabilities of 0 would otherwise give huge ones.
+"""
 MIN_MARGIN = 1e-6
 """Keeps the sign of a check for a tie."""
 TOLERANCE = 1e-6
-"""A gate is lower by this share, so that rounding to float32 does not stop the margin that has set it."""
+"""A gate is lower by this share, so that rounding to float32 does not stop the margin that has set
+it.
+"""
 
 FirstStep = tuple[str, int]
 """The variant and the exit with which a cascade begins."""
@@ -53,7 +63,9 @@ class Gate(NamedTuple):
 
 
 def read_logits(reading: Reading, scores: np.ndarray) -> np.ndarray:
-    """A classifier's scores [..., C] -> its logits within LOGIT_RANGE of the largest, float64 [..., C]."""
+    """A classifier's scores [..., C] -> its logits within LOGIT_RANGE of the largest, float64
+    [..., C].
+    """
     logits = reading.to_logits(scores)
     return np.maximum(logits, logits.max(axis=-1, keepdims=True) - LOGIT_RANGE)
 
@@ -70,8 +82,11 @@ def compute_checks(logits: np.ndarray, exact_logits: np.ndarray) -> np.ndarray:
     return np.where(agrees, 1.0, -1.0) * compute_margins(logits)
 
 
-def calibrate(checks: Sequence[float] | np.ndarray, target: float, margins: Sequence[float] | None = None) -> Gate:
-    """The most lenient gate with which the share `target` of all responses is expected to agree with the full model.
+def calibrate(
+    checks: Sequence[float] | np.ndarray, target: float, margins: Sequence[float] | None = None
+) -> Gate:
+    """The most lenient gate with which the share `target` of all responses is expected to agree
+    with the full model.
 
     `margins`: those of a random sample of the requests. By default, the checks are such a sample.
     """

@@ -1,16 +1,18 @@
-"""Early exits: the confidence of an exit, and thresholds with the lowest cost for an allowed loss of accuracy.
+"""Early exits: the confidence of an exit, and thresholds with the lowest cost for an allowed loss
+of accuracy.
 
-A request stops at the first exit whose normalised entropy is below the threshold of the exit, else at the last one:
+A request stops at the first exit whose normalised entropy is below the threshold of the exit, else
+at the last one:
 
     eta(p) = -sum_c p_c ln p_c / ln C        0: certain, 1: uniform over all classes
 
-The build of a model calls `calibrate_thresholds`, and a node calls `run_segment` for its part of a request.
-In shapes, E is the number of exits, N that of examples, and C that of classes.
-The search calls the threshold of the last early exit "inner", and those before it "outer".
+The build of a model calls `calibrate_thresholds`, and a node calls `run_segment` for its part of a
+request. In shapes, E is the number of exits, N that of examples, and C that of classes. The search
+calls the threshold of the last early exit "inner", and those before it "outer".
 
-Source: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.C (exit when the entropy is below T_n);
-normalised by ln C: the same authors, "Distributed Deep Neural Networks over the Cloud, the Edge and End Devices",
-ICDCS 2017, section III.D.
+Source: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.C (exit when the
+entropy is below T_n); normalised by ln C: the same authors, "Distributed Deep Neural Networks over
+the Cloud, the Edge and End Devices", ICDCS 2017, section III.D.
 """
 
 from __future__ import annotations
@@ -26,13 +28,18 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.engine import Engine
 
 MAX_CASES = 20_000_000
-"""Limit for the search: number of thresholds times examples, about a second. Above it, outer thresholds are quantiles."""
+"""Limit for the search: number of thresholds times examples, about a second.
+
+Above it, outer thresholds are quantiles.
+"""
 NEVER = 0.0
 """Threshold of an exit that is never taken, because entropies are not negative."""
 
 
 def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
-    """Logits [..., C], C >= 2, finite -> entropy of their softmax divided by ln C, float64 [...] in [0, 1]."""
+    """Logits [..., C], C >= 2, finite -> entropy of their softmax divided by ln C, float64 [...] in
+    [0, 1].
+    """
     shifted = np.asarray(logits, dtype=np.float64)
     shifted = shifted - shifted.max(axis=-1, keepdims=True)
     exponentials = np.exp(shifted)
@@ -43,20 +50,27 @@ def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
 
 def take_exits(entropies: np.ndarray, thresholds: Sequence[float]) -> np.ndarray:
     """Entropies [E, N] and E - 1 thresholds -> the exit of each example, int64 [N]."""
-    early = np.asarray(entropies)[: len(thresholds)] < np.asarray(thresholds, dtype=np.float64).reshape(-1, 1)
+    early = np.asarray(entropies)[: len(thresholds)] < np.asarray(
+        thresholds, dtype=np.float64
+    ).reshape(-1, 1)
     last = np.ones((1, early.shape[1]), dtype=bool)
     return np.concatenate([early, last]).argmax(axis=0)  # the first exit that is true
 
 
 def calibrate_thresholds(
-    entropies: np.ndarray, correct: np.ndarray, exit_costs: Sequence[float], max_accuracy_loss: float
+    entropies: np.ndarray,
+    correct: np.ndarray,
+    exit_costs: Sequence[float],
+    max_accuracy_loss: float,
 ) -> tuple[float, ...]:
-    """E - 1 thresholds with the lowest mean cost and an accuracy at most `max_accuracy_loss` below that of the last exit.
+    """E - 1 thresholds with the lowest mean cost and an accuracy at most `max_accuracy_loss` below
+    that of the last exit.
 
-    Entropies [E, N] in [0, 1] and correct [E, N] (0 or 1) are from a validation split. `exit_costs` [E] is the cost of a request that
-    stops at each exit, in any unit. The accuracy loss is a share, possibly 0, and is not exceeded on these examples.
-    The search is exact for two exits, and for more within MAX_CASES. Else all thresholds but that of the last early exit are quantiles.
-    Equal costs are decided by accuracy. Raises InvalidInput if shapes do not match.
+    Entropies [E, N] in [0, 1] and correct [E, N] (0 or 1) are from a validation split. `exit_costs`
+    [E] is the cost of a request that stops at each exit, in any unit. The accuracy loss is a share,
+    possibly 0, and is not exceeded on these examples. The search is exact for two exits, and for
+    more within MAX_CASES. Else all thresholds but that of the last early exit are quantiles. Equal
+    costs are decided by accuracy. Raises InvalidInput if shapes do not match.
     """
     entropies = np.asarray(entropies, dtype=np.float64)
     correct = np.asarray(correct, dtype=np.int64)
@@ -65,8 +79,10 @@ def calibrate_thresholds(
     num_exits, num_examples = entropies.shape
     if num_exits == 1:
         return ()
+
     fewest_correct = int(correct[-1].sum()) - int(max_accuracy_loss * num_examples + 1e-9)
-    best: tuple[float, int, tuple[float, ...]] = (np.inf, 0, ())  # (total cost, -number correct, thresholds)
+    # (total cost, -number correct, thresholds).
+    best: tuple[float, int, tuple[float, ...]] = (np.inf, 0, ())
     for outer in product(*_list_candidates(entropies[:-2])):
         found = _find_best_inner(entropies, correct, costs, outer, fewest_correct)
         if found is not None and found[:2] < best[:2]:
@@ -75,57 +91,92 @@ def calibrate_thresholds(
 
 
 def _find_best_inner(
-    entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, outer: Sequence[float], fewest_correct: int
+    entropies: np.ndarray,
+    correct: np.ndarray,
+    costs: np.ndarray,
+    outer: Sequence[float],
+    fewest_correct: int,
 ) -> tuple[float, int, tuple[float, ...]] | None:
-    """(total cost, -number correct, thresholds) with the best threshold of the last early exit, for fixed thresholds before it.
+    """(total cost, -number correct, thresholds) with the best threshold of the last early exit, for
+    fixed thresholds before it.
 
-    The examples that reach this exit are sorted by entropy. A threshold after the first k of them moves these k from the last exit to
-    this one, so cumulative sums give cost and number correct for all thresholds.
+    The examples that reach this exit are sorted by entropy. A threshold after the first k of them
+    moves these k from the last exit to this one, so cumulative sums give cost and number correct
+    for all thresholds.
     """
-    # Exit -2, which is number len(outer), is the last early exit. `stopped` are the examples that leave before it.
+    # Exit -2, which is number len(outer), is the last early exit. `stopped` are the examples that
+    # leave before it.
     taken = take_exits(entropies[: len(outer) + 1], outer)
     stopped = np.flatnonzero(taken < len(outer))
     staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
-    # gains[k] is the change in correct predictions if the first k of `order` stop. The arrays below have one value for each threshold.
+
+    # gains[k] is the change in correct predictions if the first k of `order` stop. The arrays below
+    # have one value for each threshold.
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
     counts, thresholds = _list_thresholds(entropies[-2, order])
-    num_correct = correct[taken[stopped], stopped].sum() + correct[-1, staying].sum() + gains[counts]
-    totals = costs[taken[stopped]].sum() + costs[-1] * len(staying) + counts * (costs[-2] - costs[-1])
+    num_correct = (
+        correct[taken[stopped], stopped].sum() + correct[-1, staying].sum() + gains[counts]
+    )
+    totals = (
+        costs[taken[stopped]].sum() + costs[-1] * len(staying) + counts * (costs[-2] - costs[-1])
+    )
     allowed = np.flatnonzero(num_correct >= fewest_correct)
     if not len(allowed):
         return None
-    index = allowed[np.lexsort((-num_correct[allowed], totals[allowed]))[0]]  # the cheapest, and of those the most accurate
+
+    # The cheapest, and of those the most accurate.
+    index = allowed[np.lexsort((-num_correct[allowed], totals[allowed]))[0]]
     return float(totals[index]), -int(num_correct[index]), (*outer, float(thresholds[index]))
 
 
 def _list_thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Entropies in increasing order -> (number of examples that stop, threshold) for all possible numbers from none to all."""
+    """Entropies in increasing order -> (number of examples that stop, threshold) for all possible
+    numbers from none to all.
+    """
     if not len(ranked):
         return np.array([0]), np.array([NEVER])
     thresholds = np.append(ranked, np.nextafter(ranked[-1], np.inf))
-    counts = np.flatnonzero(np.diff(thresholds, prepend=-1.0) > 0)  # examples with equal entropies stop together
+    # Examples with equal entropies stop together.
+    counts = np.flatnonzero(np.diff(thresholds, prepend=-1.0) > 0)
     thresholds[0] = NEVER
     return counts, thresholds[counts]
 
 
 def _list_candidates(entropies: np.ndarray) -> list[np.ndarray]:
-    """Thresholds to try at each outer exit: all different ones, or as many quantiles as MAX_CASES allows."""
+    """Thresholds to try at each outer exit: all different ones, or as many quantiles as MAX_CASES
+    allows.
+    """
     num_outer, num_examples = entropies.shape
     tried = [_list_thresholds(np.sort(row))[1] for row in entropies]
     most = max(2, int((MAX_CASES / num_examples) ** (1 / max(1, num_outer))))
     return [row[sample_indices(len(row), most)] for row in tried]
 
 
-def _check(entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, max_accuracy_loss: float) -> None:
-    if entropies.ndim != 2 or entropies.size == 0 or correct.shape != entropies.shape or costs.shape != entropies.shape[:1]:
+def _check(
+    entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, max_accuracy_loss: float
+) -> None:
+    if (
+        entropies.ndim != 2
+        or entropies.size == 0
+        or correct.shape != entropies.shape
+        or costs.shape != entropies.shape[:1]
+    ):
         raise InvalidInput(
-            f"expected entropies [E, N], correct [E, N] and exit_costs [E], got {entropies.shape}, {correct.shape}, {costs.shape}"
+            f"expected entropies [E, N], correct [E, N] and exit_costs [E], got {entropies.shape},"
+            f" {correct.shape}, {costs.shape}"
         )
-    if not np.isfinite(entropies).all() or entropies.min() < 0 or not np.isfinite(costs).all() or costs.min() < 0:
+    if (
+        not np.isfinite(entropies).all()
+        or entropies.min() < 0
+        or not np.isfinite(costs).all()
+        or costs.min() < 0
+    ):
         raise InvalidInput("entropies and exit costs must be finite and >= 0")
     if not np.isin(correct, (0, 1)).all() or not 0 <= max_accuracy_loss <= 1:
-        raise InvalidInput(f"correct must be 0 or 1 and max_accuracy_loss in 0..1, got {max_accuracy_loss}")
+        raise InvalidInput(
+            f"correct must be 0 or 1 and max_accuracy_loss in 0..1, got {max_accuracy_loss}"
+        )
 
 
 # ----------------------------------------------------------------
@@ -135,7 +186,8 @@ def _check(entropies: np.ndarray, correct: np.ndarray, costs: np.ndarray, max_ac
 #               ... end of exit 1 -- head 1: confident? --> stop
 #                       ... end of the segment [-- head of the decision's exit]
 #
-# There is a cut before every exit, so the parts are segments themselves, and nothing is computed twice.
+# There is a cut before every exit, so the parts are segments themselves, and nothing is computed
+# twice.
 
 
 class SegmentOutput(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,9 +201,16 @@ class SegmentOutput(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_segment(
-    engine: Engine, variant: str, start: int, stop: int, exit: int | None, early: Sequence[int], tensors: Sequence[np.ndarray]
+    engine: Engine,
+    variant: str,
+    start: int,
+    stop: int,
+    exit: int | None,
+    early: Sequence[int],
+    tensors: Sequence[np.ndarray],
 ) -> SegmentOutput:
-    """Compute stages [start, stop) and the head of `exit`, if any. Stop at the first of the `early` exits that is confident.
+    """Compute stages [start, stop) and the head of `exit`, if any. Stop at the first of the `early`
+    exits that is confident.
 
     Raises like `Engine.run`.
     """
@@ -164,10 +223,15 @@ def run_segment(
         if position < end:
             current = engine.run(variant, position, end, None, current)
             spent_s += manifest.sum_reference_s(variant, position, end, None)
+
         (logits,) = engine.run(variant, end, end, candidate, current)
         spent_s += manifest.sum_reference_s(variant, end, end, candidate)
         position = end
-        is_batch = logits.ndim > 0 and len(logits) > manifest.variants[variant].outputs[candidate][0].shape[0]
+        is_batch = (
+            logits.ndim > 0
+            and len(logits) > manifest.variants[variant].outputs[candidate][0].shape[0]
+        )
+
         # A request with a batch of inputs never stops early.
         if (
             not is_batch
@@ -175,6 +239,7 @@ def run_segment(
             < manifest.variants[variant].exit_thresholds[candidate]
         ):
             return SegmentOutput(tensors=[logits], exit=candidate, reference_s=spent_s)
+
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)
         spent_s += manifest.sum_reference_s(variant, position, stop, exit)

@@ -6,9 +6,11 @@
                 the threshold: its prediction applies                       skip
     changed     else                                                    process
 
-Frames are compared with the last *processed* frame, so that slow changes accumulate until they exceed the threshold.
-Source: Kang et al., "NoScope: optimizing neural network queries over video at scale", VLDB 2017, section 5, whose detectors use the mean
-squared error of frames or blocks. Mean absolute differences are in grey levels, so that a threshold has the same meaning for all images.
+Frames are compared with the last *processed* frame, so that slow changes accumulate until they
+exceed the threshold.
+Source: Kang et al., "NoScope: optimizing neural network queries over video at scale", VLDB 2017,
+section 5, whose detectors use the mean squared error of frames or blocks. Mean absolute differences
+are in grey levels, so that a threshold has the same meaning for all images.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
 NUM_BLOCKS = 8
-"""Blocks per side. An object of interest is assumed to cover about an eighth of the image's width."""
+"""Blocks per side.
+
+An object of interest is assumed to cover about an eighth of the image's width.
+"""
 
 A = TypeVar("A")
 
@@ -33,7 +38,9 @@ class FilterConfig(Config, kw_only=True):
     """Conditions for skipping a frame. By default no frame is skipped."""
 
     threshold: NotNegative = 0.0
-    """A frame is skipped if it differs from the last processed one by less than this many grey levels. 0 skips none."""
+    """A frame is skipped if it differs from the last processed one by less than this many grey
+    levels. 0 skips none.
+    """
     max_age_s: Positive = 1.0
     """Time after which the next frame is processed in any case."""
     measure: Literal["blocked", "mean"] = "blocked"
@@ -42,10 +49,19 @@ class FilterConfig(Config, kw_only=True):
     """Height and width, in pixels, to which frames are reduced before they are compared."""
 
 
-def compute_difference(left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]) -> float:
-    """The mean absolute difference of two thumbnails, in grey levels. `blocked`: the largest of any block, which shows small objects."""
+def compute_difference(
+    left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]
+) -> float:
+    """The mean absolute difference of two thumbnails, in grey levels.
+
+    `blocked`: the largest of any block, which shows small objects.
+    """
     levels = np.abs(left - right)
-    return float(average_blocks(levels, NUM_BLOCKS, NUM_BLOCKS).max() if measure == "blocked" else levels.mean())
+    return float(
+        average_blocks(levels, NUM_BLOCKS, NUM_BLOCKS).max()
+        if measure == "blocked"
+        else levels.mean()
+    )
 
 
 class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,9 +79,11 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamFilter(Generic[A]):
-    """Filters one stream: call `check` for each frame in order, and `record_response` with the predictions of processed frames.
+    """Filters one stream: call `check` for each frame in order, and `record_response` with the
+    predictions of processed frames.
 
-    After the result "unchanged", `prediction` is the prediction for the frame. Times are those of any clock.
+    After the result "unchanged", `prediction` is the prediction for the frame. Times are those of
+    any clock.
     """
 
     def __init__(self, config: FilterConfig) -> None:
@@ -76,7 +94,8 @@ class StreamFilter(Generic[A]):
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/thumbnails.py)."""
-        if self._reference is not None and at_s < self._reference.at_s:  # the stream has begun again
+        # The stream has begun again.
+        if self._reference is not None and at_s < self._reference.at_s:
             self._reference = None
         reference = self._reference
         reason: Reason
@@ -84,14 +103,20 @@ class StreamFilter(Generic[A]):
             reason = "first"
         elif at_s - reference.at_s >= self._config.max_age_s:
             reason = "stale"
-        elif compute_difference(small, reference.thumbnail, self._config.measure) < self._config.threshold:
+        elif (
+            compute_difference(small, reference.thumbnail, self._config.measure)
+            < self._config.threshold
+        ):
             reason = "unchanged"
         else:
             reason = "changed"
         return FilterResult(reason=reason, thumbnail=small, at_s=at_s)
 
     def record_response(self, result: FilterResult, prediction: A) -> None:
-        """Record the model's prediction to a frame. Ignored if a later frame has a prediction already."""
+        """Record the model's prediction to a frame.
+
+        Ignored if a later frame has a prediction already.
+        """
         if self._reference is None or result.at_s >= self._reference.at_s:
             self._reference = result
             self.prediction = prediction

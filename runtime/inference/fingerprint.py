@@ -1,8 +1,10 @@
-"""Fingerprints of inputs for the cache: an exact digest, and a sketch that similar inputs nearly share.
+"""Fingerprints of inputs for the cache: an exact digest, and a sketch that similar inputs nearly
+share.
 
-The sketch has one sign bit per random direction. Two inputs whose pooled and centred values have an angle a differ in a share a / pi of
-the bits on average. The brightness and contrast of a whole input do not change it. If they change a model's predictions, no distance bound
-helps (digits-cnn answers 4 % of brightened scans differently), so calibrate with data that contain such changes.
+The sketch has one sign bit per random direction. Two inputs whose pooled and centred values have an
+angle a differ in a share a / pi of the bits on average. The brightness and contrast of a whole
+input do not change it. If they change a model's predictions, no distance bound helps (digits-cnn
+answers 4 % of brightened scans differently), so calibrate with data that contain such changes.
 Source: Charikar, "Similarity estimation techniques from rounding algorithms", STOC 2002, section 3.
 """
 
@@ -23,7 +25,8 @@ from drlctl.runtime.transport.codecs.payload import Payload
 DIGEST_BYTES = 32
 SKETCH_BITS = 256
 MAX_SIDE = 16
-"""Planes are pooled to at most this side length, which reduces noise, small shifts and computation."""
+"""Planes are pooled to at most this side length, which reduces noise, small shifts and computation.
+"""
 
 
 class Fingerprint(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,11 +52,16 @@ class Sketcher(msgspec.Struct, frozen=True):
         Raises InvalidTensor if the shapes differ from the specifications.
         """
         if [tensor.shape for tensor in tensors] != (shapes := [spec.shape for spec in self.specs]):
-            raise InvalidTensor(f"expected tensors of shapes {shapes}, got {[tensor.shape for tensor in tensors]}")
+            raise InvalidTensor(
+                f"expected tensors of shapes {shapes}, got {[tensor.shape for tensor in tensors]}"
+            )
         if not tensors:
             return None
-        with np.errstate(over="ignore", invalid="ignore"):  # inputs that overflow are not finite, and have no sketch
+
+        # Inputs that overflow are not finite, and have no sketch.
+        with np.errstate(over="ignore", invalid="ignore"):
             values = np.concatenate([_pool_and_centre(tensor) for tensor in tensors])
+
         if not values.any() or not np.isfinite(values).all():
             return None
         return np.packbits(values @ _draw_directions(len(values)) > 0).tobytes()
@@ -78,10 +86,13 @@ def _pool_and_centre(tensor: np.ndarray) -> np.ndarray:
 def hash_payload(payload: Payload) -> bytes:
     """BLAKE2b-256 of codec, specifications, headers and frames with their lengths.
 
-    Equal frames with equal headers decode to equal tensors, so hits need no decoding. The same tensors in two lossless codecs have
-    different digests, and do not hit each other's entries.
+    Equal frames with equal headers decode to equal tensors, so hits need no decoding. The same
+    tensors in two lossless codecs have different digests, and do not hit each other's entries.
     """
-    digest = hashlib.blake2b(msgspec.msgpack.encode((payload.codec, payload.specs, payload.headers)), digest_size=DIGEST_BYTES)
+    digest = hashlib.blake2b(
+        msgspec.msgpack.encode((payload.codec, payload.specs, payload.headers)),
+        digest_size=DIGEST_BYTES,
+    )
     for frame in payload.frames:
         digest.update(len(frame).to_bytes(8, "little"))
         digest.update(frame)

@@ -1,4 +1,5 @@
-"""Merges graphs that differ only in the shapes of their inputs and outputs, such as the resolutions of a variant.
+"""Merges graphs that differ only in the shapes of their inputs and outputs, such as the resolutions
+of a variant.
 
 One session can then run them all. ONNX Runtime packs int8 weights for each session, so that is the
 only way to share them. The package onnx would add 40 MB to a device, so the few fields that lead to
@@ -27,7 +28,10 @@ _REPEATED = ("input", "output", "axes")
 
 
 def merge_shapes(graphs: Sequence[bytes]) -> bytes | None:
-    """One ONNX file whose axes are free where those of these files differ; None if they differ otherwise too."""
+    """One ONNX file whose axes are free where those of these files differ.
+
+    The result is None if they differ otherwise too.
+    """
     models = list(map(_declare_model().FromString, graphs))
     for axes in zip(*map(_list_axes, models), strict=False):
         if len({axis.SerializeToString() for axis in axes}) > 1:
@@ -50,7 +54,9 @@ def _declare_model() -> Any:
         message = file.message_type.add(name=name)
         for field, number, kind in fields:
             label = "LABEL_REPEATED" if field in _REPEATED else "LABEL_OPTIONAL"
-            message.field.add(name=field, number=number, label=label, type="TYPE_MESSAGE", type_name=f".{kind}")
+            message.field.add(
+                name=field, number=number, label=label, type="TYPE_MESSAGE", type_name=f".{kind}"
+            )
 
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)

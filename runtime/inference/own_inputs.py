@@ -1,9 +1,12 @@
-"""Conversion of a request's tensors to the inputs of a user's network: images are normalised, and texts decoded.
+"""Conversion of a request's tensors to the inputs of a user's network: images are normalised, and
+texts decoded.
 
-A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised floats or strings.  A request carries a
-image as uint8 pixels, and a text as bytes.  The engine (engine.py) converts these just before the network's first stage.
+A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised
+floats or strings. A request carries a image as uint8 pixels, and a text as bytes. The engine
+(engine.py) converts these just before the network's first stage.
 
-A variant may have its own size and normalisation.  A request's tensor is then restored to pixels, resized, and converted for the variant.
+A variant may have its own size and normalisation. A request's tensor is then restored to pixels,
+resized, and converted for the variant.
 """
 
 from __future__ import annotations
@@ -38,15 +41,24 @@ class OwnInputs:
         self._images = model.images
         self._pixels_shape = model.input.shape[1:]
         self._gain, self._offset = (model.images or ImageSpec()).compute_affine()
-        self._colours = slice(None, None, -1 if model.images and model.images.colours == "bgr" else 1)
+        self._colours = slice(
+            None, None, -1 if model.images and model.images.colours == "bgr" else 1
+        )
         self._is_channels_last = is_channels_last(model.own_inputs[0])
 
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
-        """Images uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""
+        """Images uint8 [N, C, H, W] become the network's input, and bytes its texts.
+
+        Other tensors stay. Raises InvalidTensor.
+        """
         first = tensors[0]
-        # Only uint8 pixels of the model's image size are normalised.  A request may also have the network's own inputs already.
+        # Only uint8 pixels of the model's image size are normalised. A request may also have the
+        # network's own inputs already.
         if self._images is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
-            return [to_texts(tensor) if own.dtype == TEXT else tensor for own, tensor in zip(self._types, tensors, strict=True)]
+            return [
+                to_texts(tensor) if own.dtype == TEXT else tensor
+                for own, tensor in zip(self._types, tensors, strict=True)
+            ]
         return [self.normalise(first)]
 
     def normalise(self, pixels: np.ndarray) -> np.ndarray:
@@ -55,21 +67,41 @@ class OwnInputs:
         if self._types[0].dtype != "uint8":
             values = values * self._gain
             values += self._offset
-        return np.ascontiguousarray(values.transpose(0, 2, 3, 1) if self._is_channels_last else values, self._types[0].dtype)
+        return np.ascontiguousarray(
+            values.transpose(0, 2, 3, 1) if self._is_channels_last else values, self._types[0].dtype
+        )
 
     def restore(self, tensor: np.ndarray) -> np.ndarray:
-        """Invert `normalise`.  Floats are neither rounded nor clipped, because a caller may have normalised them in another way."""
+        """Invert `normalise`.
+
+        Floats are neither rounded nor clipped, because a caller may have normalised them in another
+        way.
+        """
         values = tensor.transpose(0, 3, 1, 2) if self._is_channels_last else tensor
         if self._types[0].dtype != "uint8":
             values = ((values - self._offset) / self._gain).astype(np.float32)
         return values[:, self._colours]
 
     def resize(self, pixels: np.ndarray) -> np.ndarray:
-        """Levels [1, C, H, W] of uint8 or float32 -> the same in the network's size, with antialiasing."""
+        """Levels [1, C, H, W] of uint8 or float32 -> the same in the network's size, with
+        antialiasing.
+        """
         _, height, width = self._pixels_shape
-        return np.array([[Image.fromarray(plane).resize((width, height), Image.Resampling.BILINEAR) for plane in pixels[0]]])
+        return np.array(
+            [
+                [
+                    Image.fromarray(plane).resize((width, height), Image.Resampling.BILINEAR)
+                    for plane in pixels[0]
+                ]
+            ]
+        )
 
 
 def is_channels_last(own: TensorType) -> bool:
     """Whether an input takes images as [N, H, W, C], which is TensorFlow's layout."""
-    return own.shape is not None and len(own.shape) == 4 and own.shape[3] in {1, 3} and own.shape[1] not in {1, 3}
+    return (
+        own.shape is not None
+        and len(own.shape) == 4
+        and own.shape[3] in {1, 3}
+        and own.shape[1] not in {1, 3}
+    )

@@ -1,8 +1,10 @@
-"""Checks that tensors are a valid prediction of a model, and reads a classifier's most likely class from them.
+"""Checks that tensors are a valid prediction of a model, and reads a classifier's most likely class
+from them.
 
-Nodes check the outputs that they compute, receive or cache.  The model's manifest describes what is valid: the dtypes and shapes for each
-variant (such as int8) and each exit (a place where the network can answer).  `manifest.prediction_type` is the kind of the prediction, such as one class
-or a detector's boxes, and `manifest.reading.outputs` has the indices of the tensors that hold it.
+Nodes check the outputs that they compute, receive or cache. The model's manifest describes what is
+valid: the dtypes and shapes for each variant (such as int8) and each exit (a place where the
+network can answer). `manifest.prediction_type` is the kind of the prediction, such as one class or
+a detector's boxes, and `manifest.reading.outputs` has the indices of the tensors that hold it.
 `manifest.own_outputs` is set only for a network that a user has added, and that runs as it is.
 """
 
@@ -29,40 +31,71 @@ def omit_outputs(outputs: Sequence[np.ndarray], omitted: OmittedOutputs) -> Sequ
     """The outputs, with an empty tensor in place of each omitted one."""
     if not omitted:
         return outputs
-    return [np.empty(0, each.dtype) if index in omitted else each for index, each in enumerate(outputs)]
+    return [
+        np.empty(0, each.dtype) if index in omitted else each for index, each in enumerate(outputs)
+    ]
 
 
-def is_prediction(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
+def is_prediction(
+    manifest: Manifest,
+    variant: str,
+    exit: int,
+    outputs: Sequence[np.ndarray],
+    omitted: OmittedOutputs = (),
+) -> bool:
     """Whether tensors can be the outputs of an exit.
 
-    A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.  These can
-    have minus infinity, for a class that is impossible.
+    A user's network may return NaN and infinity, except in the outputs from which classes or
+    objects are read. These can have minus infinity, for a class that is impossible.
     """
     if not _fits(manifest, variant, exit, outputs, omitted):
         return False
     if not manifest.own_outputs:
         return all(np.isfinite(tensor).all() for tensor in outputs)
-    for index in manifest.reading.outputs if manifest.prediction_type in (CLASS, LABELS, BOXES) else ():
+
+    for index in (
+        manifest.reading.outputs if manifest.prediction_type in (CLASS, LABELS, BOXES) else ()
+    ):
         scores = outputs[index]
-        if scores.size and not math.isfinite(scores.item(scores.argmax())):  # NaN counts as the largest
+        # NaN counts as the largest.
+        if scores.size and not math.isfinite(scores.item(scores.argmax())):
             return False
     return True
 
 
-def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
-    """Whether tensors have the types and shapes of an exit's outputs, also where shapes vary.  Their values do not matter."""
+def has_declared_types(
+    manifest: Manifest,
+    variant: str,
+    exit: int,
+    outputs: Sequence[np.ndarray],
+    omitted: OmittedOutputs = (),
+) -> bool:
+    """Whether tensors have the types and shapes of an exit's outputs, also where shapes vary.
+
+    Their values do not matter.
+    """
     if not _fits(manifest, variant, exit, outputs, omitted):
         return False
     if not manifest.variants[variant].varying:
         return True
     pairs = enumerate(zip(manifest.output_types, outputs, strict=False))
-    return all(index in omitted or own.dtype == TEXT or own.allows(tensor.shape) for index, (own, tensor) in pairs)
+    return all(
+        index in omitted or own.dtype == TEXT or own.allows(tensor.shape)
+        for index, (own, tensor) in pairs
+    )
 
 
-def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
+def _fits(
+    manifest: Manifest,
+    variant: str,
+    exit: int,
+    outputs: Sequence[np.ndarray],
+    omitted: OmittedOutputs = (),
+) -> bool:
     """Whether tensors have the dtypes and the fixed shapes of an exit's outputs.
 
-    Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime runs these files.
+    Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime
+    runs these files.
     """
     if not 0 <= exit < len(manifest.exit_ends):
         return False
@@ -75,8 +108,13 @@ def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndar
     return len(outputs) == len(expected)
 
 
-def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
-    """The probability of each class or label, float64 [C].  None for another kind of prediction, and for a batch of several inputs."""
+def read_class_probabilities(
+    manifest: Manifest, outputs: Sequence[np.ndarray]
+) -> np.ndarray | None:
+    """The probability of each class or label, float64 [C].
+
+    None for another kind of prediction, and for a batch of several inputs.
+    """
     if manifest.prediction_type not in (CLASS, LABELS) or not manifest.classes:
         return None
     scores = outputs[manifest.reading.outputs[0]]
@@ -86,7 +124,10 @@ def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) 
 
 
 def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
-    """The most likely class of a classifier, and its probability.  None for other predictions, also multi-label ones, and for a batch."""
+    """The most likely class of a classifier, and its probability.
+
+    None for other predictions, also multi-label ones, and for a batch.
+    """
     if manifest.prediction_type != CLASS:
         return None
     probabilities = read_class_probabilities(manifest, outputs)

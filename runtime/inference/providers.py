@@ -1,7 +1,8 @@
-"""Names of ONNX Runtime's execution providers in configurations, and the address of an inference server.
+"""Names of ONNX Runtime's execution providers in configurations, and the address of an inference
+server.
 
-`cuda` is a provider, and `cuda:1` and `openvino:GPU` also name the device. This module does not import ONNX Runtime, because commands
-check scenarios without it.
+`cuda` is a provider, and `cuda:1` and `openvino:GPU` also name the device. This module does not
+import ONNX Runtime, because commands check scenarios without it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,9 @@ class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):
     token_file: str = ""
     ca_file: str = ""
     quarantine_dir: str = ""
-    """The folder in which a node notes the models that a server has computed wrongly; empty: it forgets them when it ends."""
+    """The folder in which a node notes the models that a server has computed wrongly; empty: it
+    forgets them when it ends.
+    """
 
     def find_url(self, model: str) -> str:
         """The URL of a model on its server; empty if it has none."""
@@ -49,12 +52,17 @@ class Provider(NamedTuple):
     devices: tuple[str, ...] = ("",)
     """Devices to measure if the configuration names no provider. "" is the default device."""
     exact_options: tuple[tuple[str, str], ...] = ()
-    """Options that prevent computing float32 with fewer bits. Source: the provider's page in ONNX Runtime's documentation."""
+    """Options that prevent computing float32 with fewer bits.
+
+    Source: the provider's page in ONNX Runtime's documentation.
+    """
 
 
 PROVIDERS = {
     "tensorrt": Provider("TensorrtExecutionProvider", "onnxruntime-gpu", "device_id", devices=()),
-    "cuda": Provider("CUDAExecutionProvider", "onnxruntime-gpu", "device_id", exact_options=(("use_tf32", "0"),)),
+    "cuda": Provider(
+        "CUDAExecutionProvider", "onnxruntime-gpu", "device_id", exact_options=(("use_tf32", "0"),)
+    ),
     "openvino": Provider(
         "OpenVINOExecutionProvider",
         "onnxruntime-openvino",
@@ -66,7 +74,8 @@ PROVIDERS = {
     "directml": Provider("DmlExecutionProvider", "onnxruntime-directml", "device_id"),
     CPU: Provider("CPUExecutionProvider", "onnxruntime", devices=()),
 }
-"""TensorRT is used only if it is named, because it compiles every segment, which may take minutes."""
+"""TensorRT is used only if it is named, because it compiles every segment, which may take minutes.
+"""
 
 
 def split_name(name: str) -> tuple[str, str]:
@@ -76,17 +85,22 @@ def split_name(name: str) -> tuple[str, str]:
 
 
 def append_cpu(names: Sequence[str]) -> tuple[str, ...]:
-    """The names with the CPU as the last. Raises InvalidConfig for unknown or repeated names, and for names after the CPU."""
+    """The names with the CPU as the last.
+
+    Raises InvalidConfig for unknown or repeated names, and for names after the CPU.
+    """
     for name in names:
         provider, device = split_name(name)
         if provider not in PROVIDERS:
             raise InvalidConfig(describe_unknown_name("execution provider", provider, PROVIDERS))
         if device and not PROVIDERS[provider].device_option:
             raise InvalidConfig(f"expected {provider!r}, which has one device only, got {name!r}")
+
     if len(set(names)) != len(names):
         raise InvalidConfig(f"expected different execution providers, got {', '.join(names)}")
     if CPU in names[:-1]:
         raise InvalidConfig(
-            f"{CPU} must be the last execution provider, because the next one is used only if it fails; got {', '.join(names)}"
+            f"{CPU} must be the last execution provider, because the next one is used only if it"
+            f" fails; got {', '.join(names)}"
         )
     return (*names, *(() if CPU in names else (CPU,)))

@@ -1,9 +1,13 @@
-"""ONNX Runtime sessions on execution providers. A provider that fails is replaced by the next one, and is tried again later.
+"""ONNX Runtime sessions on execution providers.
 
-ONNX Runtime replaces failing providers too, but only for some errors, and it prints to standard output.
+A provider that fails is replaced by the next one, and is tried again later.
 
-An `Engine` (engine.py) describes each segment as a `Graph`, and runs it in a `ProviderSession`. `open_session` loads a graph on one
-provider. `rank_providers` times the providers of this host, if the configuration names none.
+ONNX Runtime replaces failing providers too, but only for some errors, and it prints to standard
+output.
+
+An `Engine` (engine.py) describes each segment as a `Graph`, and runs it in a `ProviderSession`.
+`open_session` loads a graph on one provider. `rank_providers` times the providers of this host, if
+the configuration names none.
 """
 
 from __future__ import annotations
@@ -28,19 +32,32 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
-from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, count_value_bytes, optimise
+from drlctl.runtime.inference.shared_weights import (
+    OptimisedGraph,
+    count_shareable,
+    count_value_bytes,
+    optimise,
+)
 
 log = logging.getLogger(__name__)
 
 MIN_RUNS, MIN_TIMING_S = 5, 0.05
 """A provider is timed for at least this number of runs and this time. The fastest run counts."""
 MIN_GAIN = 0.1
-"""Least share of the CPU's time that another provider must save, because it takes more time and memory to load."""
+"""Least share of the CPU's time that another provider must save, because it takes more time and
+memory to load.
+"""
 ROUNDED_SHARE, ROUNDED_TOLERANCE = 0.05, 0.5
-"""Providers round integers and float16 differently.  The results of such a graph may differ from the CPU's by this share of the largest
-one, and by this relative difference."""
+"""Providers round integers and float16 differently.
+
+The results of such a graph may differ from the CPU's by this share of the largest
+one, and by this relative difference.
+"""
 MEMORY_SHARE = 0.75
-"""Share of the free memory that the tensors of all graphs may use. A request that needs more fails, and the process goes on."""
+"""Share of the free memory that the tensors of all graphs may use.
+
+A request that needs more fails, and the process goes on.
+"""
 WARNING, FATAL = 2, 4
 """Severities of ONNX Runtime's log messages."""
 
@@ -61,7 +78,10 @@ class Graph(NamedTuple):
     """Makes inputs for a trial run."""
     num_threads: int = 1
     optimised: dict[bytes, OptimisedGraph] | None = None
-    """A cache by `data`. With it, sessions on the CPU share the weights of convolutions (shared_weights.py)."""
+    """A cache by `data`.
+
+    With it, sessions on the CPU share the weights of convolutions (shared_weights.py).
+    """
     is_exact: bool = True
     """False for a variant with fewer bits than the owner's model."""
     kept: Path | None = None
@@ -85,7 +105,10 @@ class RunCancelled(SystemFailure):
 
 
 class Cancellation(ort.RunOptions):  # type: ignore[misc]  # ONNX Runtime has no types
-    """Run options with which another thread stops the runs and waits of a `with` block. A run stops after its current operator."""
+    """Run options with which another thread stops the runs and waits of a `with` block.
+
+    A run stops after its current operator.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -143,7 +166,9 @@ class ProviderSession:
             except Exception as exc:  # the errors of ONNX Runtime have no common base
                 if provider == providers[-1]:
                     raise
-                log.warning("%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
+                log.warning(
+                    "%s: cannot use the execution provider %s: %s", graph.name, provider, exc
+                )
                 if isinstance(exc, MissingProvider):
                     self.missing.add(provider)
                 self._add_failure(provider, exc)
@@ -153,7 +178,13 @@ class ProviderSession:
     def fallback(self) -> str:
         """Why the session does not use the first provider; empty if no provider has failed."""
         failures = self._failures.copy().items()
-        return next((f"{self.provider} computes in place of {provider}: {error}" for provider, error in failures), "")
+        return next(
+            (
+                f"{self.provider} computes in place of {provider}: {error}"
+                for provider, error in failures
+            ),
+            "",
+        )
 
     def check(self) -> None:
         """Return to a provider that has failed, if it loads and computes as the CPU does."""
@@ -164,15 +195,19 @@ class ProviderSession:
                 self._retried.remove(provider)
                 self._add_failure(provider, exc)
                 return
-            except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            # The errors of ONNX Runtime have no common base.
+            except Exception as exc:  # noqa: BLE001
                 log.debug("%s: %s still fails: %s", self._graph.name, provider, exc)
                 continue
+
             with self._changing:
-                # The providers after this one are no longer needed, so their failures are forgotten too.
+                # The providers after this one are no longer needed, so their failures are forgotten
+                # too.
                 for recovered in self._providers[self._providers.index(provider) :]:
                     self._failures.pop(recovered, None)
                 del self._retried[index:]
                 self._use(provider, session)
+
             log.warning("%s: the execution provider %s works again", self._graph.name, provider)
             return
 
@@ -183,7 +218,9 @@ class ProviderSession:
             self._retried.append(provider)
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
-        """Compute all outputs, with the next provider if this one fails. Raises its error if all fail, and RunCancelled.
+        """Compute all outputs, with the next provider if this one fails.
+
+        Raises its error if all fail, and RunCancelled.
 
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
         """
@@ -207,26 +244,44 @@ class ProviderSession:
         """The session in use, and those that `_run_on_next` has opened on later providers."""
         self._outputs = [value.name for value in session.get_outputs()]
         if provider == self._providers[-1] and not self._retried:
-            self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened
+            # No other session will be opened.
+            self._graph = self._graph._replace(data=b"", weights={}, optimised=None)
 
-    def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, options: ort.RunOptions | None, error: Exception) -> list[np.ndarray]:
-        """Try the next providers, and keep the first that succeeds. If all fail, the input is the cause, and nothing changes."""
+    def _run_on_next(
+        self,
+        failed: ort.InferenceSession,
+        feed: Feed,
+        options: ort.RunOptions | None,
+        error: Exception,
+    ) -> list[np.ndarray]:
+        """Try the next providers, and keep the first that succeeds.
+
+        If all fail, the input is the cause, and nothing changes.
+        """
         with self._changing:
             first = self._providers.index(self.provider)
-            if self.session is failed:  # if not, another thread has replaced it, and its new session is tried first
+            # If not, another thread has replaced it, and its new session is tried first.
+            if self.session is failed:
                 first += 1
+
             for provider in self._providers[first:]:
                 try:
                     if provider not in self._opened:
                         self._opened[provider] = open_session(self._graph, provider)
-                    outputs: list[np.ndarray] = self._opened[provider].run(self._outputs, feed, options)
+                    outputs: list[np.ndarray] = self._opened[provider].run(
+                        self._outputs, feed, options
+                    )
                 except Exception as exc:  # noqa: BLE001  # as above
                     raise_if_cancelled()
                     log.debug("%s: %s fails too: %s", self._graph.name, provider, exc)
                     continue
                 if provider != self.provider:
                     log.warning(
-                        "%s: the execution provider %s failed, %s replaces it: %s", self._graph.name, self.provider, provider, error
+                        "%s: the execution provider %s failed, %s replaces it: %s",
+                        self._graph.name,
+                        self.provider,
+                        provider,
+                        error,
                     )
                     self._add_failure(self.provider, error)
                     self._use(provider, self._opened[provider])
@@ -235,7 +290,8 @@ class ProviderSession:
 
 
 def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
-    """Load a graph on one execution provider, with the CPU for unsupported operators, and compare one run with the CPU's.
+    """Load a graph on one execution provider, with the CPU for unsupported operators, and compare
+    one run with the CPU's.
 
     Raises MissingProvider, UnusedProvider, WrongProvider, and the errors of ONNX Runtime.
     """
@@ -243,10 +299,12 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     kind = PROVIDERS[name]
     if kind.full_name not in ort.get_available_providers():
         raise MissingProvider(
-            f"this installation of ONNX Runtime does not have it; install {kind.package}, and uninstall other onnxruntime packages"
+            f"this installation of ONNX Runtime does not have it; install {kind.package}, and"
+            " uninstall other onnxruntime packages"
         )
     if name == CPU:
         return _open_on_cpu(graph)
+
     options = _make_options(graph)
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
     chosen = {kind.device_option: device} if device else {}
@@ -256,12 +314,17 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
         chosen |= kind.exact_options
     if name in ("cuda", "tensorrt"):
         _load_cuda()
-    others = [(PROVIDERS["cuda"].full_name, chosen)] if name == "tensorrt" else []  # computes what TensorRT does not support
-    session = ort.InferenceSession(graph.data, options, providers=[(kind.full_name, chosen), *others], enable_fallback=0)
+
+    # Computes what TensorRT does not support.
+    others = [(PROVIDERS["cuda"].full_name, chosen)] if name == "tensorrt" else []
+    session = ort.InferenceSession(
+        graph.data, options, providers=[(kind.full_name, chosen), *others], enable_fallback=0
+    )
     if kind.full_name not in session.get_providers():
         raise MissingProvider("its device, driver or a library is missing")
     if not _computes(session, kind.full_name):
         raise UnusedProvider("it supports no operator of this graph")
+
     feed = _make_trial_feed(session, graph)
     expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
     if not _is_close(session.run(None, feed), expected, is_exact=graph.is_exact):
@@ -277,7 +340,9 @@ class _SharingSession(ort.InferenceSession):  # type: ignore[misc]  # ONNX Runti
         options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
         for name, value in optimised.shared.items():
             options.add_initializer(name, value)
-        super().__init__(optimised.data, options, providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
+        super().__init__(
+            optimised.data, options, providers=[PROVIDERS[CPU].full_name], enable_fallback=0
+        )
         self.shared = optimised.shared
 
 
@@ -285,16 +350,29 @@ def _open_on_cpu(graph: Graph) -> ort.InferenceSession:
     if graph.optimised is not None and count_shareable(graph.weights):
         try:
             if graph.data not in graph.optimised:
-                graph.optimised[graph.data] = optimise(graph.data, _make_cpu_options(graph._replace(num_threads=1)), graph.kept)
+                graph.optimised[graph.data] = optimise(
+                    graph.data, _make_cpu_options(graph._replace(num_threads=1)), graph.kept
+                )
             return _SharingSession(graph, graph.optimised[graph.data])
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
-            log.info("%s: its session has a copy of the weights, because they cannot be shared: %s", graph.name, exc)
-    return ort.InferenceSession(graph.data, _make_cpu_options(graph), providers=[PROVIDERS[CPU].full_name], enable_fallback=0)
+            log.info(
+                "%s: its session has a copy of the weights, because they cannot be shared: %s",
+                graph.name,
+                exc,
+            )
+
+    return ort.InferenceSession(
+        graph.data,
+        _make_cpu_options(graph),
+        providers=[PROVIDERS[CPU].full_name],
+        enable_fallback=0,
+    )
 
 
 def _make_cpu_options(graph: Graph) -> ort.SessionOptions:
     options = _make_options(graph)
-    options.log_severity_level = FATAL  # errors are raised too, and warnings are about how the graph was exported
+    # Errors are raised too, and warnings are about how the graph was exported.
+    options.log_severity_level = FATAL
     return options
 
 
@@ -303,11 +381,19 @@ def _make_options(graph: Graph) -> ort.SessionOptions:
     options.intra_op_num_threads = graph.num_threads
     options.inter_op_num_threads = 1
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
-    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
-    options.add_session_config_entry("session.force_spinning_stop", "1")  # idle threads would use a core after each run
+
+    # A graph may name no file.
+    options.add_session_config_entry(
+        "session.model_external_initializers_file_folder_path", os.devnull
+    )
+
+    # Idle threads would use a core after each run.
+    options.add_session_config_entry("session.force_spinning_stop", "1")
     _limit_shared_memory()
     options.add_session_config_entry("session.use_env_allocators", "1")
-    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")  # so that dropping a model frees the weights
+
+    # So that dropping a model frees the weights.
+    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")
     if graph.weights:
         options.add_external_initializers(list(graph.weights), list(graph.weights.values()))
     return options
@@ -316,11 +402,17 @@ def _make_options(graph: Graph) -> ort.SessionOptions:
 def list_accelerators() -> list[tuple[str, str]]:
     """The names and devices of the installed execution providers, other than the CPU."""
     available = ort.get_available_providers()
-    return [(name, device) for name, kind in PROVIDERS.items() if kind.full_name in available for device in kind.devices]
+    return [
+        (name, device)
+        for name, kind in PROVIDERS.items()
+        if kind.full_name in available
+        for device in kind.devices
+    ]
 
 
 def rank_providers(graph: Graph) -> tuple[str, ...]:
-    """The execution providers of this host that compute a graph faster than the CPU, from the fastest on, and then the CPU.
+    """The execution providers of this host that compute a graph faster than the CPU, from the
+    fastest on, and then the CPU.
 
     A provider whose results differ from the CPU's is left out.
     """
@@ -337,18 +429,33 @@ def rank_providers(graph: Graph) -> tuple[str, ...]:
             times_s[provider] = _time_fastest_run_s(session, feed)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             level = logging.WARNING if isinstance(exc, WrongProvider) else logging.INFO
-            log.log(level, "%s: cannot use the execution provider %s: %s", graph.name, provider, exc)
-    log.info("%s takes %s", graph.name, ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items()))
-    faster = [provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * times_s[CPU]]
+            log.log(
+                level, "%s: cannot use the execution provider %s: %s", graph.name, provider, exc
+            )
+
+    log.info(
+        "%s takes %s",
+        graph.name,
+        ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items()),
+    )
+    faster = [
+        provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * times_s[CPU]
+    ]
     return (*sorted(faster, key=times_s.__getitem__), CPU)
 
 
 def _make_trial_feed(session: ort.InferenceSession, graph: Graph) -> Feed:
-    return {value.name: tensor for value, tensor in zip(session.get_inputs(), graph.example(), strict=True)}
+    return {
+        value.name: tensor
+        for value, tensor in zip(session.get_inputs(), graph.example(), strict=True)
+    }
 
 
 def _computes(session: ort.InferenceSession, full_name: str) -> bool:
-    """Whether the provider computes a part of the graph. Before version 1.24, ONNX Runtime does not tell: True."""
+    """Whether the provider computes a part of the graph.
+
+    Before version 1.24, ONNX Runtime does not tell: True.
+    """
     if not hasattr(session, "get_provider_graph_assignment_info"):
         return True
     return any(part.ep_name == full_name for part in session.get_provider_graph_assignment_info())
@@ -363,7 +470,9 @@ def _time_fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
     return min(times_s)
 
 
-def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, is_exact: bool) -> bool:
+def _is_close(
+    outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, is_exact: bool
+) -> bool:
     if is_exact:
         return measure_deviation(outputs, expected).relative <= TOLERANCE
     for output, wanted in zip(outputs, expected, strict=True):
@@ -379,8 +488,13 @@ def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, 
 def _limit_shared_memory() -> None:
     """Create the allocator that sessions share."""
     most_bytes = int(MEMORY_SHARE * read_free_memory_bytes())
-    memory = ort.OrtMemoryInfo("Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT)
-    ort.create_and_register_allocator(memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1}))  # 1: as requested
+    memory = ort.OrtMemoryInfo(
+        "Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT
+    )
+    # 1: as requested.
+    ort.create_and_register_allocator(
+        memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1})
+    )
 
 
 def _make_free_options() -> ort.RunOptions:
@@ -391,7 +505,9 @@ def _make_free_options() -> ort.RunOptions:
 
 @cache
 def _load_cuda() -> None:
-    """Load the CUDA libraries that were installed as Python packages, which ONNX Runtime does not find by itself."""
+    """Load the CUDA libraries that were installed as Python packages, which ONNX Runtime does not
+    find by itself.
+    """
     with redirect_stdout(sys.stderr):  # standard output has a node's line of JSON
         ort.preload_dlls()
 

@@ -1,8 +1,9 @@
 """One copy of the weights of convolutions for all sessions of a process.
 
-ONNX Runtime rearranges these weights for the processor, and keeps the result in each session. So a graph is first optimised into a
-temporary file. Sessions then load that graph unchanged, and equal weights are the same memory: in a stage and the whole network, with
-one thread and with several, and in two versions of a model. Other weights are still copied, because their operators pack them.
+ONNX Runtime rearranges these weights for the processor, and keeps the result in each session. So a
+graph is first optimised into a temporary file. Sessions then load that graph unchanged, and equal
+weights are the same memory: in a stage and the whole network, with one thread and with several, and
+in two versions of a model. Other weights are still copied, because their operators pack them.
 
 A node keeps that file of a whole network, because optimising takes most of the time of a restart.
 It has the weights, the graph, and TRAILER.
@@ -36,8 +37,20 @@ WEIGHTS_NAME = "weights"
 CONVOLUTIONS = (b"Conv", b"FusedConv")
 MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
 TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
-DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
-"""ONNX's numbers of protobuf fields and of types. Source: onnx.proto. The package onnx has them, but would add 40 MB to a device."""
+DTYPES = {
+    1: "float32",
+    2: "uint8",
+    3: "int8",
+    6: "int32",
+    7: "int64",
+    9: "bool",
+    10: "float16",
+    11: "float64",
+}
+"""ONNX's numbers of protobuf fields and of types.
+
+Source: onnx.proto. The package onnx has them, but would add 40 MB to a device.
+"""
 ROOM_FACTOR = 10
 """A file is kept only if the disk has this multiple of its size free."""
 TRAILER = struct.Struct("<QI")
@@ -56,10 +69,18 @@ class OptimisedGraph(NamedTuple):
 
 
 def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
-    """The bytes of the float32 kernels, if they are most of these weights and enough to share them; else 0."""
-    kernels = [value for value in weights.values() if len(value.shape()) > 2 and value.data_type() == "tensor(float)"]
+    """The bytes of the float32 kernels, if they are most of these weights and enough to share them;
+    else 0.
+    """
+    kernels = [
+        value
+        for value in weights.values()
+        if len(value.shape()) > 2 and value.data_type() == "tensor(float)"
+    ]
     kernel_bytes = sum(map(count_value_bytes, kernels))
-    if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(map(count_value_bytes, weights.values())):
+    if kernel_bytes >= MIN_BYTES and 2 * kernel_bytes > sum(
+        map(count_value_bytes, weights.values())
+    ):
         return kernel_bytes
     return 0
 
@@ -70,33 +91,51 @@ def count_value_bytes(value: ort.OrtValue) -> int:
 
 
 def optimise(data: bytes, options: ort.SessionOptions, kept: Path | None) -> OptimisedGraph:
-    """Optimise a graph as a session with these options would. The options must contain the graph's weights, and are modified.
+    """Optimise a graph as a session with these options would.
+
+    The options must contain the graph's weights, and are modified.
 
     `kept`: the file in which to keep the result, if there is room.
-    Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot be read, and the errors of ONNX Runtime.
+    Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot
+    be read, and the errors of ONNX Runtime.
     """
     with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
         graph_path = Path(folder, "graph.onnx")
         weights_path = Path(folder, WEIGHTS_NAME)
         options.optimized_model_filepath = str(graph_path)
-        options.add_session_config_entry("session.optimized_model_external_initializers_file_name", WEIGHTS_NAME)
+        options.add_session_config_entry(
+            "session.optimized_model_external_initializers_file_name", WEIGHTS_NAME
+        )
         options.add_session_config_entry("session.disable_prepacking", "1")
         ort.InferenceSession(data, options, providers=["CPUExecutionProvider"], enable_fallback=0)
         optimised = graph_path.read_bytes()
         weights = memoryview(weights_path.read_bytes())
+
     if kept is not None:
-        # The checksum exposes an interrupted write. The old file is unlinked, because another node may have it mapped.
+        # The checksum exposes an interrupted write. The old file is unlinked, because another node
+        # may have it mapped.
         with suppress(OSError):
             kept.unlink(missing_ok=True)
             if shutil.disk_usage(kept.parent).free > ROOM_FACTOR * len(weights):
                 with kept.open("xb") as file:
-                    file.writelines([weights, optimised, TRAILER.pack(len(weights), zlib.crc32(optimised, zlib.crc32(weights)))])
+                    file.writelines(
+                        [
+                            weights,
+                            optimised,
+                            TRAILER.pack(len(weights), zlib.crc32(optimised, zlib.crc32(weights))),
+                        ]
+                    )
     return _share(optimised, weights)
 
 
 def name_kept(*hashes: str) -> str:
-    """The name of the kept file for a graph and its weights. Another processor or version of ONNX Runtime arranges them differently."""
-    return sha256(repr((hashes, ort.__version__, ort.get_build_info(), read_instruction_set())).encode()).hexdigest()
+    """The name of the kept file for a graph and its weights.
+
+    Another processor or version of ONNX Runtime arranges them differently.
+    """
+    return sha256(
+        repr((hashes, ort.__version__, ort.get_build_info(), read_instruction_set())).encode()
+    ).hexdigest()
 
 
 def read_kept(kept: Path) -> OptimisedGraph | None:
@@ -111,35 +150,68 @@ def read_kept(kept: Path) -> OptimisedGraph | None:
 
 def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
     (graph,) = _read_field(optimised, MODEL_GRAPH)
-    convolutions = [node for node in _read_field(graph, GRAPH_NODE) if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS]
+    convolutions = [
+        node
+        for node in _read_field(graph, GRAPH_NODE)
+        if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS
+    ]
     kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
-    external = [tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)]
-    weights = {_read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(content, tensor) for tensor in external}
-    shared = {name: _intern_tensor(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
-    others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
+    external = [
+        tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)
+    ]
+    weights = {
+        _read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(content, tensor)
+        for tensor in external
+    }
+    shared = {
+        name: _intern_tensor(array)
+        for name, array in weights.items()
+        if name in kernels and array.dtype == np.float32
+    }
+    others = {
+        name: ort.OrtValue.ortvalue_from_numpy(array)
+        for name, array in weights.items()
+        if name not in shared
+    }
     return OptimisedGraph(optimised, shared | others, shared)
 
 
 def _read_field(message: bytes, number: int) -> list[Any]:
-    """The values of the field with this number in a protobuf message. Parsed as `Empty`, all its fields are unknown, and so stay raw."""
-    return [field.data for field in UnknownFieldSet(Empty.FromString(message)) if field.field_number == number]
+    """The values of the field with this number in a protobuf message.
+
+    Parsed as `Empty`, all its fields are unknown, and so stay raw.
+    """
+    return [
+        field.data
+        for field in UnknownFieldSet(Empty.FromString(message))
+        if field.field_number == number
+    ]
 
 
 def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
     """The values of a tensor with external data."""
-    place = {_read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode() for entry in _read_field(tensor, TENSOR_PLACE)}
+    place = {
+        _read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode()
+        for entry in _read_field(tensor, TENSOR_PLACE)
+    }
     if place["location"] != WEIGHTS_NAME:
-        raise ValueError(f"expected optimised weights in {WEIGHTS_NAME!r}, got {place['location'][:100]!r}")
+        raise ValueError(
+            f"expected optimised weights in {WEIGHTS_NAME!r}, got {place['location'][:100]!r}"
+        )
+
     content = _allocate_aligned(int(place["length"]))
     content[:] = np.frombuffer(weights, np.uint8, len(content), int(place.get("offset", 0)))
-    return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(_read_field(tensor, TENSOR_SHAPE))
+    return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(
+        _read_field(tensor, TENSOR_SHAPE)
+    )
 
 
 def _intern_tensor(array: np.ndarray) -> ort.OrtValue:
     """The process's one copy of a tensor with this shape and these values."""
     own = ort.OrtValue.ortvalue_from_numpy(array)
     known = _IN_MEMORY.setdefault((array.shape, zlib.crc32(array.data)), own)
-    if known is own or np.array_equal(known.numpy().view(np.uint32), array.view(np.uint32)):  # checksums can collide
+    # Checksums can collide.
+    if known is own or np.array_equal(known.numpy().view(np.uint32), array.view(np.uint32)):
         return known
     return own
 

@@ -1,4 +1,7 @@
-"""Grey images and thumbnails, for frame filters and caches. Images are [..., C, H, W] like model inputs, uint8 or float32."""
+"""Grey images and thumbnails, for frame filters and caches.
+
+Images are [..., C, H, W] like model inputs, uint8 or float32.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,22 @@ LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 
 
 def convert_to_grey(image: np.ndarray) -> np.ndarray:
-    """Convert an image [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey: float32 [H, W] with the same scale.
+    """Convert an image [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey:
+    float32 [H, W] with the same scale.
 
     Raises InvalidTensor for other shapes.
     """
     shape = image.shape
-    if len(shape) < 3 or any(extent != 1 for extent in shape[:-3]) or shape[-3] not in (1, 3) or 0 in shape:
-        raise InvalidTensor(f"expected an image [1, C, H, W] or [C, H, W] with 1 or 3 channels, got {list(shape)}")
+    if (
+        len(shape) < 3
+        or any(extent != 1 for extent in shape[:-3])
+        or shape[-3] not in (1, 3)
+        or 0 in shape
+    ):
+        raise InvalidTensor(
+            f"expected an image [1, C, H, W] or [C, H, W] with 1 or 3 channels, got {list(shape)}"
+        )
+
     planes = image.reshape(shape[-3:])
     if len(planes) == 1:
         shades: np.ndarray = planes[0].astype(np.float32)
@@ -27,7 +39,8 @@ def convert_to_grey(image: np.ndarray) -> np.ndarray:
 
 
 def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarray:
-    """Mean of each cell of a grid over the last two dimensions: [..., H, W] -> float32 [..., rows, columns].
+    """Mean of each cell of a grid over the last two dimensions: [..., H, W] -> float32
+    [..., rows, columns].
 
     The grid has at most one cell per pixel. The side lengths of cells differ by at most one pixel.
     """
@@ -37,13 +50,21 @@ def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.nd
     values = planes.astype(np.float32)
     if height % rows == 0 and width % columns == 0:  # takes half the time of the general case
         strips = values.reshape(*lead, rows, height // rows, width).sum(axis=-2)
-        return strips.reshape(*lead, rows, columns, width // columns).mean(axis=-1) / np.float32(height // rows)
+        return strips.reshape(*lead, rows, columns, width // columns).mean(axis=-1) / np.float32(
+            height // rows
+        )
+
     row_edges = np.arange(rows + 1) * height // rows
     column_edges = np.arange(columns + 1) * width // columns
-    sums = np.add.reduceat(np.add.reduceat(values, row_edges[:-1], axis=-2), column_edges[:-1], axis=-1)
+    sums = np.add.reduceat(
+        np.add.reduceat(values, row_edges[:-1], axis=-2), column_edges[:-1], axis=-1
+    )
     return sums / np.outer(np.diff(row_edges), np.diff(column_edges)).astype(np.float32)
 
 
 def make_thumbnail(image: np.ndarray, side: int) -> np.ndarray:
-    """Grey block means of an image, float32 [at most side, at most side]. Raises InvalidTensor like `convert_to_grey`."""
+    """Grey block means of an image, float32 [at most side, at most side].
+
+    Raises InvalidTensor like `convert_to_grey`.
+    """
     return average_blocks(convert_to_grey(image), side, side)

@@ -1,10 +1,12 @@
 """A folder with the key of this host or user, and the keys of others that may connect.
 
     own.key         the secret key, 64 hexadecimal digits
-    allowed.json    the keys of others, with their names and roles; the node of a site has them in memory instead
+    allowed.json    the keys of others, with their names and roles; the node of a site has them in
+                    memory instead
     http.token      the password of the controller's status pages
 
-All files are readable by their owner only. Running processes notice changes of `allowed.json` within CHECK_S.
+All files are readable by their owner only. Running processes notice changes of `allowed.json`
+within CHECK_S.
 """
 
 from __future__ import annotations
@@ -43,7 +45,9 @@ Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
 `peer`: a node, which passes requests and training messages on, and fetches models.
 `edge`: a node to which a device may send its requests, and which names its devices to a cloud.
 `operator`: the controller's host, which signs releases and moves services between edges.
-`invited`: a token, or a removed or departed machine, which may only ask a controller to be admitted."""
+`invited`: a token, or a removed or departed machine, which may only ask a controller to be
+admitted.
+"""
 ROLES: tuple[Role, ...] = get_args(Role)
 
 
@@ -66,7 +70,9 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _in_memory: dict[str, tuple[Holder, ...]] = {}
-"""Folder of a keyring -> the keys that this process uses in place of its `allowed.json` (`hold_allowed`)."""
+"""Folder of a keyring -> the keys that this process uses in place of its `allowed.json`
+(`hold_allowed`).
+"""
 
 
 class Keyring:
@@ -78,15 +84,23 @@ class Keyring:
             self.own = OwnKey(bytes.fromhex((folder / "own.key").read_text(encoding="ascii")))
         except (OSError, ValueError) as exc:
             raise InvalidConfig(
-                f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from a backup, or run `drlctl join`"
-                " with a token of `drlctl token new`; `drlctl remove` first frees the name of a lost key"
+                f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from"
+                " a backup, or run `drlctl join` with a token of `drlctl token new`; `drlctl"
+                " remove` first frees the name of a lost key"
             ) from exc
+
         if get_user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
-            log.warning("other users can read the secret key %s: run chmod 600 on it, or replace it", folder / "own.key")
+            log.warning(
+                "other users can read the secret key %s: run chmod 600 on it, or replace it",
+                folder / "own.key",
+            )
+
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
         self._by_curve_key: dict[bytes, Holder] = {}
         self._state: object = None
-        """The source of `_by_curve_key` at the last reading: the tuple in `_in_memory`, or the state of `allowed.json`."""
+        """The source of `_by_curve_key` at the last reading: the tuple in `_in_memory`, or the
+        state of `allowed.json`.
+        """
         self._check_at_s = 0.0
         self._reading = threading.Lock()
 
@@ -100,26 +114,47 @@ class Keyring:
 
     def is_trainer(self, key: str) -> bool:
         """Whether this public key is the own one, or has the role trainer."""
-        return any(holder.key == key and "trainer" in holder.roles for holder in self._get_holders().values())
+        return any(
+            holder.key == key and "trainer" in holder.roles
+            for holder in self._get_holders().values()
+        )
 
     def list_edges(self) -> tuple[str, ...]:
         """The addresses of the keys with the role edge."""
-        return tuple(address for holder in self._get_holders().values() if "edge" in holder.roles for address in holder.addresses)
+        return tuple(
+            address
+            for holder in self._get_holders().values()
+            if "edge" in holder.roles
+            for address in holder.addresses
+        )
 
     def read_signers(self) -> frozenset[str]:
-        """Public keys whose signatures on releases are trusted: the own one, and that of the controller's host."""
-        return frozenset({self.own.public, *(each.key for each in read_allowed(self.folder) if "operator" in each.roles)})
+        """Public keys whose signatures on releases are trusted: the own one, and that of the
+        controller's host.
+        """
+        return frozenset(
+            {
+                self.own.public,
+                *(each.key for each in read_allowed(self.folder) if "operator" in each.roles),
+            }
+        )
 
     def _get_holders(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder."""
         # The file is checked every CHECK_S. A new list in memory applies at once.
-        if time.monotonic() >= self._check_at_s or _in_memory.get(str(self.folder), self._state) is not self._state:
+        if (
+            time.monotonic() >= self._check_at_s
+            or _in_memory.get(str(self.folder), self._state) is not self._state
+        ):
             self._check_at_s = time.monotonic() + CHECK_S
             self.refresh()
         return self._by_curve_key
 
     def refresh(self) -> None:
-        """Read the list again now, if it has changed. If it cannot be read, only the own key is left. Any thread may call it."""
+        """Read the list again now, if it has changed.
+
+        If it cannot be read, only the own key is left. Any thread may call it.
+        """
         with self._reading:
             self._read()
 
@@ -128,12 +163,14 @@ class Keyring:
         if state == self._state:
             self._state = state  # it is equal, but `_get_holders` compares by identity
             return
+
         try:
             allowed = read_allowed(self.folder)
             by_key = {derive_curve_key(each.key): each for each in allowed if each.roles}
         except DrlctlError as exc:
             log.error("nobody else may connect: %s", exc)
             by_key = {}
+
         self._by_curve_key = by_key | {self.own.curve_public: self._self}
         self._state = state
 
@@ -165,12 +202,20 @@ def make_keys(folder: Path) -> None:
 
 
 def read_token(folder: Path) -> str:
-    """The password of the status pages. A missing one is replaced. If the new one cannot be saved, only this process knows it."""
+    """The password of the status pages.
+
+    A missing one is replaced. If the new one cannot be saved, only this process knows it.
+    """
     path = folder / "http.token"
     with suppress(OSError, ValueError):
         if len(token := path.read_text(encoding="ascii").strip(" \t\r\n\0")) >= MIN_TOKEN_CHARS:
             return token
-    log.warning("%s has no password of %d characters or more, so the pages get a new one", path, MIN_TOKEN_CHARS)
+
+    log.warning(
+        "%s has no password of %d characters or more, so the pages get a new one",
+        path,
+        MIN_TOKEN_CHARS,
+    )
     token = secrets.token_urlsafe(24)
     with suppress(OSError):
         write_atomically(path, token.encode())
@@ -178,7 +223,10 @@ def read_token(folder: Path) -> str:
 
 
 def hold_allowed(folder: Path, holders: tuple[Holder, ...]) -> None:
-    """Make this process use these keys in place of the folder's list. An empty tuple restores that list."""
+    """Make this process use these keys in place of the folder's list.
+
+    An empty tuple restores that list.
+    """
     if not holders:
         _in_memory.pop(str(folder), None)
     else:
@@ -196,5 +244,8 @@ def read_allowed(folder: Path) -> tuple[Holder, ...]:
 
 
 def write_allowed(folder: Path, holders: list[Holder]) -> None:
-    """Replace the keys of others, also a damaged list.  Nothing is written if they stay the same.  Raises OSError."""
+    """Replace the keys of others, also a damaged list.
+
+    Nothing is written if they stay the same. Raises OSError.
+    """
     write_if_changed(folder / "allowed.json", encode_json(holders))

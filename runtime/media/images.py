@@ -1,10 +1,11 @@
 """Image files: reading, decoding to the input of a network, and encoding.
 
-Training, profiles, clients and nodes all read images here.  They are rotated by their EXIF orientation, and transparent parts become
-white.  Channels of 16 bits are reduced to 8.
+Training, profiles, clients and nodes all read images here. They are rotated by their EXIF
+orientation, and transparent parts become white. Channels of 16 bits are reduced to 8.
 
-`read_image` decodes one file.  A `Frame` is the size of a network's input, with a `ImageSpec` that says how an image is cropped,
-stretched or padded to that size.  `decode_image` does both, and returns the uint8 tensor [1, C, H, W] that a network takes.
+`read_image` decodes one file. A `Frame` is the size of a network's input, with a `ImageSpec` that
+says how an image is cropped, stretched or padded to that size. `decode_image` does both, and
+returns the uint8 tensor [1, C, H, W] that a network takes.
 """
 
 from __future__ import annotations
@@ -31,42 +32,66 @@ from drlctl.runtime.storage.files import get_cache_dir, list_visible
 Mode = Literal["L", "RGB"]
 """Pillow's names for greyscale and colour."""
 
-SUFFIXES = frozenset({".avif", ".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp"})
+SUFFIXES = frozenset(
+    {".avif", ".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp"}
+)
 FORMATS = ("AVIF", "BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
-"""Accepted formats.  Pillow supports more, but uses external programs for some."""
+"""Accepted formats. Pillow supports more, but uses external programs for some."""
 MAX_PIXELS = 64_000_000
-"""Larger images are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
+"""Larger images are refused before they are decoded.
+
+It is about the resolution of the largest phone cameras.
+"""
 MAX_SIDE = 65_535
-"""Largest side in pixels, which is the limit of the JPEG format.  Pillow needs memory for each row, however short it is."""
+"""Largest side in pixels, which is the limit of the JPEG format.
+
+Pillow needs memory for each row, however short it is.
+"""
 PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
-"""Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF, whose decoders keep further copies."""
+"""Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF,
+whose decoders keep further copies.
+"""
 BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
-"""A file is a decompression bomb if decoding it needs more than this memory, and also more than this multiple of its size."""
+"""A file is a decompression bomb if decoding it needs more than this memory, and also more than
+this multiple of its size.
+"""
 MAX_HEADER_READS = 20_000
 JPEG_OR_PNG = (b"\xff\xd8", b"\x89P")
-"""The first two bytes of the formats whose headers Pillow parses in Python. Such a file never reaches another decoder."""
+"""The first two bytes of the formats whose headers Pillow parses in Python.
+
+Such a file never reaches another decoder.
+"""
 TIFF_PREFIXES = (b"II", b"MM")
 Buffer = bytes | memoryview
 """The content of a file."""
 
 MAX_BYTES = 2**31
-"""Largest size of the decoded images of one data set.  It also protects against files whose header has a wrong size."""
+"""Largest size of the decoded images of one data set.
+
+It also protects against files whose header has a wrong size.
+"""
 REDUCING_GAP = 2
-"""`draft` decodes a JPEG file at a lower resolution if that is still at least this multiple of the size to which it is resized."""
+"""`draft` decodes a JPEG file at a lower resolution if that is still at least this multiple of the
+size to which it is resized.
+"""
 
 _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
 _MAX_CROPPED = 8
 """An image is resized as a whole if it then has at most this multiple of the frame's pixels."""
 _BAND_ROWS = 16
-"""Rows that are resized together.  Their intermediate values stay in the processor's cache."""
+"""Rows that are resized together. Their intermediate values stay in the processor's cache."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
-"""Pillow's modes for greyscale with 16 bits.  It also uses the 32-bit mode "I" for them."""
+"""Pillow's modes for greyscale with 16 bits. It also uses the 32-bit mode "I" for them."""
 _GREY = frozenset({"1", "L", "LA"}) | _DEEP
 _WIDENED = frozenset({"PNG", "PPM"})
-"""Formats whose values have 16 bits in mode "I".  Source: Pillow's handbook, "Image file formats"."""
+"""Formats whose values have 16 bits in mode "I".
 
-warnings.filterwarnings("ignore", category=UserWarning, module=r"PIL\.")  # about damaged metadata, which do not matter
+Source: Pillow's handbook, "Image file formats".
+"""
+
+# About damaged metadata, which do not matter.
+warnings.filterwarnings("ignore", category=UserWarning, module=r"PIL\.")
 
 
 def load_formats() -> None:
@@ -76,48 +101,81 @@ def load_formats() -> None:
 
 
 def is_image(shape: tuple[int, ...], dtype: str) -> bool:
-    """Whether tensors of this shape and dtype are images for a network: uint8 [1, C, H, W] with 1 or 3 channels."""
-    return dtype == "uint8" and len(shape) == 4 and shape[0] == 1 and shape[1] in {1, 3} and min(shape) > 0
+    """Whether tensors of this shape and dtype are images for a network: uint8 [1, C, H, W] with 1
+    or 3 channels.
+    """
+    return (
+        dtype == "uint8"
+        and len(shape) == 4
+        and shape[0] == 1
+        and shape[1] in {1, 3}
+        and min(shape) > 0
+    )
 
 
 def check_size(what: object, num_bytes: int) -> None:
-    """Raise InvalidDataset if `num_bytes` is more than MAX_BYTES.  Call it before reading images."""
+    """Raise InvalidDataset if `num_bytes` is more than MAX_BYTES. Call it before reading images."""
     if num_bytes > MAX_BYTES:
-        raise InvalidDataset(f"{what} has {num_bytes} bytes of images, at most {MAX_BYTES} are allowed; use fewer or smaller images")
+        raise InvalidDataset(
+            f"{what} has {num_bytes} bytes of images, at most {MAX_BYTES} are allowed; use fewer or"
+            " smaller images"
+        )
 
 
 def find_images(folder: Path, pattern: str = "*") -> list[Path]:
-    """Sorted image files in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
-    return [file for file in list_visible(folder, pattern) if file.suffix.lower() in SUFFIXES and file.is_file()]
+    """Sorted image files in a folder, recognised by their suffixes.
+
+    Empty if the folder does not exist.
+    """
+    return [
+        file
+        for file in list_visible(folder, pattern)
+        if file.suffix.lower() in SUFFIXES and file.is_file()
+    ]
 
 
 def find_all_images(folder: Path) -> list[Path]:
-    """Sorted image files in a folder and below.  Raises InvalidDataset if there are none."""
+    """Sorted image files in a folder and below. Raises InvalidDataset if there are none."""
     found = find_images(folder, "**/*")
     if not found:
-        raise InvalidDataset(f"{folder} has no images, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
+        raise InvalidDataset(
+            f"{folder} has no images, which are files with the suffix {', '.join(sorted(SUFFIXES))}"
+        )
     return found
 
 
 MAX_MEAN_OR_STD = 4
-"""Largest mean or std, relative to the value of white.  A correct one is below 1, and one meant for 0..255 is mostly above 50."""
+"""Largest mean or std, relative to the value of white.
+
+A correct one is below 1, and one meant for 0..255 is mostly above 50.
+"""
 
 
 class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The preprocessing of images for a network: how they get the size of its input, and which values it expects."""
+    """The preprocessing of images for a network: how they get the size of its input, and which
+    values it expects.
+    """
 
     fit: Literal["crop", "stretch", "letterbox", "pad"] = "crop"
-    """crop: cover the input, and keep the centre.  stretch: change the proportions.  letterbox: keep the proportions, and pad on both
-    sides.  pad: the same, but on the right or below."""
+    """crop: cover the input, and keep the centre. stretch: change the proportions. letterbox: keep
+    the proportions, and pad on both sides. pad: the same, but on the right or below.
+    """
     resize: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIDE)] = 0
-    """Length of the shorter side before a crop.  0, or too short: the least that covers the input."""
+    """Length of the shorter side before a crop. 0, or too short: the least that covers the input.
+    """
     rounding: Literal["even", "down"] = "even"
-    """How a crop's offset is rounded if the excess is odd: to the even number as in torchvision and timm, or down as in transformers."""
+    """How a crop's offset is rounded if the excess is odd: to the even number as in torchvision and
+    timm, or down as in transformers.
+    """
     padding: Annotated[int, msgspec.Meta(ge=0, le=255)] = 114
-    """Grey level of the padding.  Source: the letterbox of Ultralytics and of YOLOX."""
-    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv", "draft"] = "bilinear"
-    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear between the four nearest pixels.
-    `draft` is bilinear, but decodes large JPEG files at a lower resolution.  That is faster, and changes the values a little."""
+    """Grey level of the padding. Source: the letterbox of Ultralytics and of YOLOX."""
+    interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv", "draft"] = (
+        "bilinear"
+    )
+    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear
+    between the four nearest pixels. `draft` is bilinear, but decodes large JPEG files at a lower
+    resolution. That is faster, and changes the values a little.
+    """
     colours: Literal["rgb", "bgr"] = "rgb"
     scale: float = 1 / 255
     """The network gets (level * scale - mean) / std, for levels of 0 to 255."""
@@ -127,16 +185,22 @@ class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         numbers = (self.scale, *self.mean, *self.std)
-        if not ({len(self.mean), len(self.std)} <= {1, 3} and min(self.scale, *self.std) > 0 and all(map(math.isfinite, numbers))):
+        if not (
+            {len(self.mean), len(self.std)} <= {1, 3}
+            and min(self.scale, *self.std) > 0
+            and all(map(math.isfinite, numbers))
+        ):
             raise InvalidConfig(
-                "mean and std must have one number, or one for each channel, and scale and std must be positive;"
-                f" got {self.mean}, {self.std} and the scale {self.scale}"
+                "mean and std must have one number, or one for each channel, and scale and std"
+                f" must be positive; got {self.mean}, {self.std} and the scale {self.scale}"
             )
 
     @property
     def resampling(self) -> Image.Resampling:
         """The Pillow filter for `interpolation`; bilinear for `opencv` and `draft`."""
-        return Image.Resampling[self.interpolation.replace("draft", "bilinear").replace("opencv", "bilinear").upper()]
+        return Image.Resampling[
+            self.interpolation.replace("draft", "bilinear").replace("opencv", "bilinear").upper()
+        ]
 
     def check_normalisation(self, channels: int) -> None:
         """Raise InvalidConfig unless mean and std fit the scale, and images with so many channels."""
@@ -145,24 +209,37 @@ class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
             # The number seems meant for 0..255 with values of 0..1, or the other way round.
             if number > MAX_MEAN_OR_STD * white or 0 < number < 1 <= self.scale:
                 raise InvalidConfig(
-                    f"the mean {self.mean} and the std {self.std} do not fit values of 0 to {white:g}; give --mean and --std for that"
-                    " range, or add the model with another --scale: 1 for 0 to 255, 0.00392157 for 0 to 1"
+                    f"the mean {self.mean} and the std {self.std} do not fit values of 0 to"
+                    f" {white:g}; give --mean and --std for that range, or add the model with"
+                    " another --scale: 1 for 0 to 255, 0.00392157 for 0 to 1"
                 )
+
         if not {len(self.mean), len(self.std)} <= {1, channels}:
-            raise InvalidConfig(f"the network's images have {channels} channels, got the mean {self.mean} and the std {self.std}")
+            raise InvalidConfig(
+                f"the network's images have {channels} channels, got the mean {self.mean} and the"
+                f" std {self.std}"
+            )
 
     def compute_affine(self) -> tuple[np.ndarray, np.ndarray]:
-        """Gain and offset that turn levels into the network's values, each float32 [1, C or 1, 1, 1]."""
+        """Gain and offset that turn levels into the network's values, each float32
+        [1, C or 1, 1, 1].
+        """
         mean, std = (np.reshape(numbers, (1, -1, 1, 1)) for numbers in (self.mean, self.std))
         return (self.scale / std).astype(np.float32), (-mean / std).astype(np.float32)
 
 
 IMAGENET = ImageSpec(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
-"""The normalisation of most networks for colour photographs.  Source: torchvision's pretrained models."""
+"""The normalisation of most networks for colour photographs.
+
+Source: torchvision's pretrained models.
+"""
 
 
 class Placement(NamedTuple):
-    """Size and position of a resized image in the network's input, in pixels.  It starts outside if it is cropped."""
+    """Size and position of a resized image in the network's input, in pixels.
+
+    It starts outside if it is cropped.
+    """
 
     width: int
     height: int
@@ -186,9 +263,17 @@ class Frame(NamedTuple):
             scale = max(self.spec.resize / min(width, height), *scales)
             width, height = (int(side * scale + _ROUNDING_ERROR) for side in (width, height))
             rounded = round if self.spec.rounding == "even" else math.floor
-            return Placement(width, height, -rounded((width - self.width) / 2), -rounded((height - self.height) / 2))
+            return Placement(
+                width,
+                height,
+                -rounded((width - self.width) / 2),
+                -rounded((height - self.height) / 2),
+            )
         if self.spec.fit == "pad":
-            return Placement(*(max(1, int(side * min(scales) + _ROUNDING_ERROR)) for side in (width, height)))
+            return Placement(
+                *(max(1, int(side * min(scales) + _ROUNDING_ERROR)) for side in (width, height))
+            )
+
         width, height = (max(1, round(side * min(scales))) for side in (width, height))
         return Placement(width, height, (self.width - width) // 2, (self.height - height) // 2)
 
@@ -197,23 +282,33 @@ class Frame(NamedTuple):
         placed = self.place(width, height)
         return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
 
-    def to_image(self, corners: np.ndarray, width: int, height: int, *, clip: bool = True) -> np.ndarray:
-        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of an image of this size."""
+    def to_image(
+        self, corners: np.ndarray, width: int, height: int, *, clip: bool = True
+    ) -> np.ndarray:
+        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of an
+        image of this size.
+        """
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
-        moved: np.ndarray = (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
+        moved: np.ndarray = (
+            (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
+        )
         if clip:
             return np.clip(moved, 0, sides)
         return moved
 
     def fit(self, image: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
-        """The image, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the image's present size.
+        """The image, which may be uint8 [H, W, 3], with the frame's size.
 
-        Of a very long image only the part that remains is resized, because 1 x 5,000 pixels would otherwise grow to a gigabyte.
+        `placed`: by default as for the image's present size.
+
+        Of a very long image only the part that remains is resized, because 1 x 5,000 pixels would
+        otherwise grow to a gigabyte.
         """
         width, height = image.size if isinstance(image, Image.Image) else image.shape[1::-1]
         placed = placed or self.place(width, height)
-        # The part inside the frame has `size` and starts at (left, top) in the resized image. In the original it is x1, y1, x2, y2.
+        # The part inside the frame has `size` and starts at (left, top) in the resized image. In
+        # the original it is x1, y1, x2, y2.
         size = min(self.width, placed.width), min(self.height, placed.height)
         left = max(0, -placed.left)
         top = max(0, -placed.top)
@@ -221,13 +316,20 @@ class Frame(NamedTuple):
         y1, y2 = (y * height / placed.height for y in (top, top + size[1]))
         if self.spec.interpolation == "opencv" and placed[:2] != (width, height):
             return self._pad(_resize_like_opencv(np.asarray(image), size, (x1, y1, x2, y2)), placed)
+
         pillow_image = image if isinstance(image, Image.Image) else Image.fromarray(image)
         if placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
-            return self._pad(pillow_image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed)
+            return self._pad(
+                pillow_image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed
+            )
+
         whole = pillow_image.resize(
             placed[:2], self.spec.resampling
         )  # as torchvision and transformers do; resizing a part gives other values
-        return self._pad(whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1])), placed)
+        return self._pad(
+            whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1])),
+            placed,
+        )
 
     def _pad(self, image: Image.Image, placed: Placement) -> Image.Image:
         if image.size == (self.width, self.height):
@@ -237,48 +339,73 @@ class Frame(NamedTuple):
         return padded
 
     def compute_needed_share(self, width: int, height: int) -> float:
-        """Share of the resolution of an image of this size that the frame needs.  It is 1 except with `draft`."""
+        """Share of the resolution of an image of this size that the frame needs.
+
+        It is 1 except with `draft`.
+        """
         if self.spec.interpolation != "draft":
             return 1.0
-        return min(1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height))
+        return min(
+            1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height)
+        )
 
     def reduce(self, image: Image.Image) -> None:
-        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs no more."""
+        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs
+        no more.
+        """
         if (needed := self.compute_needed_share(*image.size)) < 1:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
 
-def _resize_like_opencv(values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
-    """Resize a part of an image by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
+def _resize_like_opencv(
+    values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]
+) -> Image.Image:
+    """Resize a part of an image by bilinear interpolation between the four nearest pixels, as
+    cv2.INTER_LINEAR does.
 
-    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.
-    With floats, about one value in eight would differ from OpenCV's.
+    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's
+    resize.cpp. With floats, about one value in eight would differ from OpenCV's.
     """
     height, width = values.shape[:2]
-    lines = values.reshape(height, -1)  # [H, W * C], because numpy is slow along an axis of three channels
+    # [H, W * C], because numpy is slow along an axis of three channels.
+    lines = values.reshape(height, -1)
     channels = lines.shape[1] // width
-    # `size` is the new (width, height), and `box` the part's x1, y1, x2, y2.
-    # For the left neighbours, and perhaps the right ones: their places in a line and their weights, each [new width * C].
+
+    # `size` is the new (width, height), and `box` the part's x1, y1, x2, y2. For the left
+    # neighbours, and perhaps the right ones: their places in a line and their weights, each
+    # [new width * C].
     columns = [
         ((indices[:, None] * channels + np.arange(channels)).ravel(), weights.repeat(channels))
         for indices, weights in _find_neighbours(width, size[0], box[0], box[2])
     ]
-    rows = _find_neighbours(height, size[1], box[1], box[3])  # the same for the upper and lower neighbours, each [new height]
+
+    # The same for the upper and lower neighbours, each [new height]
+    rows = _find_neighbours(height, size[1], box[1], box[3])
     resized = np.empty((size[1], size[0] * channels), np.uint8)
     for top in range(0, size[1], _BAND_ROWS):
         band = slice(top, top + _BAND_ROWS)
-        quarters = 2  # in quarters of a level; it starts at half a level, so that the last shift rounds
+        # In quarters of a level; it starts at half a level, so that the last shift rounds.
+        quarters = 2
         for indices, row_weights in rows:
-            line = sum(lines[indices[band]].take(places, 1) * weights for places, weights in columns)
-            # `line` is [rows of the band, new width * C]. The two weights add 22 bits, and the shifts leave 2 of them.
+            line = sum(
+                lines[indices[band]].take(places, 1) * weights for places, weights in columns
+            )
+            # `line` is [rows of the band, new width * C]. The two weights add 22 bits, and the
+            # shifts leave 2 of them.
             quarters += ((line >> 4) * row_weights[band, None]) >> 16
         resized[band] = quarters >> 2
     return Image.fromarray(resized.reshape(size[1], size[0], *values.shape[2:]))
 
 
-def _find_neighbours(length: int, count: int, start: float, stop: float) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Indices and weights of the pixels before each of `count` new ones, and of those after them unless they have no weight."""
-    centres = np.clip(start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, length - 1).astype(np.float32)
+def _find_neighbours(
+    length: int, count: int, start: float, stop: float
+) -> list[tuple[np.ndarray, np.ndarray]]:
+    """Indices and weights of the pixels before each of `count` new ones, and of those after them
+    unless they have no weight.
+    """
+    centres = np.clip(
+        start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, length - 1
+    ).astype(np.float32)
     before = centres.astype(np.intp)
     weights = np.rint((centres - before) * 2**11).astype(np.int32)
     neighbours = [(before, 2**11 - weights)]
@@ -298,16 +425,19 @@ class ImageHeader(NamedTuple):
 
 
 def read_header(source: Path | Buffer) -> ImageHeader:
-    """The header of an image file, or of its content.  Raises InvalidImage."""
+    """The header of an image file, or of its content. Raises InvalidImage."""
     if (size := _find_plain_size(source, MAX_PIXELS)) is not None:
         return ImageHeader(*size, is_animated=False)
     with _open_image(source) as image:
         width, height = reversed(image.size) if _is_on_its_side(image) else image.size
-        return ImageHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
+        # MPO adds previews.
+        return ImageHeader(
+            width, height, image.format != "MPO" and getattr(image, "is_animated", False)
+        )
 
 
 def are_grey(files: Sequence[Path]) -> bool:
-    """Whether all images are greyscale according to their headers.  Raises InvalidImage."""
+    """Whether all images are greyscale according to their headers. Raises InvalidImage."""
     modes = set()
     for file in files:
         with _open_image(file) as image:
@@ -315,12 +445,16 @@ def are_grey(files: Sequence[Path]) -> bool:
     return modes <= _GREY
 
 
-def read_image(source: Path | Buffer, mode: Mode, frame: Frame | None = None, max_pixels: int = MAX_PIXELS) -> Image.Image:
+def read_image(
+    source: Path | Buffer, mode: Mode, frame: Frame | None = None, max_pixels: int = MAX_PIXELS
+) -> Image.Image:
     """Read an image from a file or its content, and fit it into the frame, if there is one.
 
-    Raises InvalidImage if it is no image, is damaged, or has more than `max_pixels`; OutOfMemory if this host cannot decode it.
+    Raises InvalidImage if it is no image, is damaged, or has more than `max_pixels`; OutOfMemory if
+    this host cannot decode it.
     """
-    # A plain JPEG file takes a shortcut (plain_jpeg.py), unless half of its resolution is enough, which `Frame.reduce` can exploit.
+    # A plain JPEG file takes a shortcut (plain_jpeg.py), unless half of its resolution is enough,
+    # which `Frame.reduce` can exploit.
     size = _find_plain_size(source, max_pixels)
     if (
         size is not None
@@ -332,23 +466,32 @@ def read_image(source: Path | Buffer, mode: Mode, frame: Frame | None = None, ma
         _check_memory(source, size, "JPEG")
         with suppress(ValueError):  # Pillow's own way tells what is wrong
             return frame.fit(decode_plain(source, size))
+
     with _open_image(source, max_pixels) as image:
         full_size = image.size
         if frame is not None:
             frame.reduce(image)
+
         decoded_size = image.size
         _check_memory(source, decoded_size, image.format)
         _turn_upright(image)
         if image.size != decoded_size:  # it was turned by a quarter
             full_size = full_size[::-1]
+
         shown = _as_shown(image, image.format)
         if frame is None:
             return shown.convert(mode)
-        return frame.fit(shown if shown.mode == mode else shown.convert(mode), frame.place(*full_size))
+
+        return frame.fit(
+            shown if shown.mode == mode else shown.convert(mode), frame.place(*full_size)
+        )
 
 
 def convert_image(image: Image.Image, mode: Mode) -> Image.Image:
-    """A copy of an image in memory, as `read_image` would read it from a file.  Raises InvalidImage."""
+    """A copy of an image in memory, as `read_image` would read it from a file.
+
+    Raises InvalidImage.
+    """
     with _convert_errors("the image"):
         _check_pixels(image, MAX_PIXELS)
         own = image.copy()
@@ -360,15 +503,19 @@ def convert_image(image: Image.Image, mode: Mode) -> Image.Image:
 
 
 def read_file(file: Path) -> np.ndarray:
-    """The content of an image file, as requests send it: uint8 [number of bytes].  Raises InvalidImage for an invalid header."""
+    """The content of an image file, as requests send it: uint8 [number of bytes].
+
+    Raises InvalidImage for an invalid header.
+    """
     with _open_image(file):
         return np.fromfile(file, dtype=np.uint8)
 
 
 def read_images(files: Sequence[Path], mode: Mode, frame: Frame | None = None) -> np.ndarray:
-    """Read images to uint8 [N, C, H, W].  Without a frame, they must have the same size.
+    """Read images to uint8 [N, C, H, W]. Without a frame, they must have the same size.
 
-    With a frame, the array is in a temporary file, so that a data set may be larger than the memory.
+    With a frame, the array is in a temporary file, so that a data set may be larger than the
+    memory.
     Raises InvalidDataset if sizes differ, or if there are too many.
     """
     first = put_channels_first(read_image(files[0], mode, frame))
@@ -380,10 +527,14 @@ def read_images(files: Sequence[Path], mode: Mode, frame: Frame | None = None) -
         get_cache_dir().mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=get_cache_dir()) as space:
             images = np.asarray(np.memmap(space, dtype=np.uint8, shape=shape, mode="w+"))
+
     for index, file in enumerate(files):
         image = put_channels_first(read_image(file, mode, frame))
         if image.shape != first.shape:
-            raise InvalidDataset(f"{files[0]} is {_format_size(first)} and {file} {_format_size(image)}; resize them to one size first")
+            raise InvalidDataset(
+                f"{files[0]} is {_format_size(first)} and {file} {_format_size(image)}; resize them"
+                " to one size first"
+            )
         images[index] = image
     return images
 
@@ -399,7 +550,8 @@ def put_channels_first(image: Image.Image) -> np.ndarray:
 class ImageFiles:
     """Images as files in memory, which are decoded when they are read.
 
-    Behaves like an array uint8 [N, 1, C, H, W] for `len`, `shape`, `dtype`, iteration, `np.asarray`, and indexing of the first axis.
+    Behaves like an array uint8 [N, 1, C, H, W] for `len`, `shape`, `dtype`, iteration,
+    `np.asarray`, and indexing of the first axis.
     """
 
     dtype = np.dtype(np.uint8)
@@ -424,7 +576,9 @@ class ImageFiles:
     def __getitem__(self, index: int | np.integer[Any]) -> np.ndarray: ...
     @overload
     def __getitem__(self, index: slice | np.ndarray) -> ImageFiles: ...
-    def __getitem__(self, index: int | np.integer[Any] | slice | np.ndarray) -> np.ndarray | ImageFiles:
+    def __getitem__(
+        self, index: int | np.integer[Any] | slice | np.ndarray
+    ) -> np.ndarray | ImageFiles:
         """A decoded image uint8 [1, C, H, W], or some of the files."""
         if isinstance(index, slice | np.ndarray):
             chosen = np.arange(len(self))[index].tolist()
@@ -436,9 +590,13 @@ class ImageFiles:
         return np.stack(list(self)).astype(dtype or self.dtype, copy=False)
 
 
-def decode_image(data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS) -> np.ndarray:
-    """The content of an image file -> uint8 [1, C, H, W].  Raises InvalidImage."""
-    return np.ascontiguousarray(put_channels_first(read_image(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
+def decode_image(
+    data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS
+) -> np.ndarray:
+    """The content of an image file -> uint8 [1, C, H, W]. Raises InvalidImage."""
+    return np.ascontiguousarray(
+        put_channels_first(read_image(data, "L" if channels == 1 else "RGB", frame, max_pixels))
+    )[None]
 
 
 def _find_plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
@@ -460,15 +618,26 @@ def _turn_upright(image: Image.Image) -> None:
 
 
 def _is_on_its_side(image: Image.Image) -> bool:
-    """Whether `_turn_upright` exchanges width and height.  For TIFF files, Pillow has done that already."""
+    """Whether `_turn_upright` exchanges width and height.
+
+    For TIFF files, Pillow has done that already.
+    """
     try:
-        return image.format != "TIFF" and image.getexif().get(ExifTags.Base.Orientation) in (5, 6, 7, 8)
+        return image.format != "TIFF" and image.getexif().get(ExifTags.Base.Orientation) in (
+            5,
+            6,
+            7,
+            8,
+        )
     except Exception:  # noqa: BLE001  # as above
         return False
 
 
 def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
-    """The image with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
+    """The image with 8 bits per channel and without transparency.
+
+    `kind`: Pillow's name of the file format.
+    """
     shown = _reduce_to_8_bits(image, kind)
     if shown.has_transparency_data:
         return _paste_on_white(shown)
@@ -476,7 +645,9 @@ def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
 
 
 def _paste_on_white(image: Image.Image) -> Image.Image:
-    """An image with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
+    """An image with transparent parts in front of a white background, with few copies, because it
+    may have 256 MB.
+    """
     front = image if image.mode == "RGBA" else image.convert("RGBA")
     white = Image.new("RGB", image.size, "white")
     white.paste(front, mask=front)
@@ -484,19 +655,28 @@ def _paste_on_white(image: Image.Image) -> Image.Image:
 
 
 def _reduce_to_8_bits(image: Image.Image, kind: str | None) -> Image.Image:
-    """The image with 8 bits per channel, because Pillow would clip larger values at 255.  `kind`: Pillow's name of the file format.
+    """The image with 8 bits per channel, because Pillow would clip larger values at 255.
+
+    `kind`: Pillow's name of the file format.
 
     Raises ValueError for floats and 32-bit integers, whose range is unknown.
     """
     if image.mode == "F" or (image.mode == "I" and kind not in _WIDENED):
-        raise ValueError(f"the range of its values (mode {image.mode}) is unknown; save it with 8 or 16 bits per channel")
+        raise ValueError(
+            f"the range of its values (mode {image.mode}) is unknown; save it with 8 or 16 bits per"
+            " channel"
+        )
     if image.mode not in _DEEP:
         return image
     return Image.fromarray((np.asarray(image).astype(np.uint16) >> 8).astype(np.uint8))
 
 
 class _GuardedFile(io.BytesIO):
-    """Bounds a header. Pillow makes objects of about 256 bytes for each of its parts, which in TIFF may be single bytes."""
+    """Bounds a header.
+
+    Pillow makes objects of about 256 bytes for each of its parts, which in TIFF may be single
+    bytes.
+    """
 
     is_in_header = True
     _num_reads = _num_bytes = _checked_bytes = 0
@@ -508,7 +688,9 @@ class _GuardedFile(io.BytesIO):
             self._num_bytes += len(part)
             if self._num_reads > MAX_HEADER_READS:
                 raise ValueError("its header has too many parts")
-            if self._num_bytes > 1.1 * self._checked_bytes and self.getvalue().startswith(TIFF_PREFIXES):
+            if self._num_bytes > 1.1 * self._checked_bytes and self.getvalue().startswith(
+                TIFF_PREFIXES
+            ):
                 self._checked_bytes = self._num_bytes
                 check_free_memory("the header", 256 * self._num_bytes)
         return part
@@ -522,16 +704,26 @@ class _StillGif(GifImagePlugin.GifImageFile):
 
 @contextmanager
 def _open_image(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
-    """Open an image.  All errors, also those in the `with` block, become InvalidImage."""
-    name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", _GuardedFile(source))
+    """Open an image. All errors, also those in the `with` block, become InvalidImage."""
+    name, file = (
+        (str(source), source)
+        if isinstance(source, Path)
+        else (f"the file of {len(source)} bytes", _GuardedFile(source))
+    )
     is_gif = not isinstance(source, Path) and source[:3] == b"GIF"
-    formats = ("JPEG", "PNG") if not isinstance(source, Path) and source[:2] in JPEG_OR_PNG else FORMATS
-    with _convert_errors(name), _StillGif(file) if is_gif else Image.open(file, formats=formats) as image:
+    formats = (
+        ("JPEG", "PNG") if not isinstance(source, Path) and source[:2] in JPEG_OR_PNG else FORMATS
+    )
+    with (
+        _convert_errors(name),
+        _StillGif(file) if is_gif else Image.open(file, formats=formats) as image,
+    ):
         if isinstance(file, _GuardedFile):
             file.is_in_header = False
         _check_pixels(image, max_pixels)
         if image.format == "PNG":
-            # Pillow would decode all pixels to find EXIF data behind them, where the standard allows none and browsers ignore them.
+            # Pillow would decode all pixels to find EXIF data behind them, where the standard
+            # allows none and browsers ignore them.
             header = Image.Image()
             header.info = image.info.copy()
             image.getexif = header.getexif  # type: ignore[method-assign]
@@ -554,15 +746,27 @@ def _convert_errors(name: str) -> Iterator[None]:
 
 def _check_pixels(image: Image.Image, max_pixels: int) -> None:
     if not 0 < image.width * image.height <= max_pixels or max(image.size) > MAX_SIDE:
-        raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and {MAX_SIDE} on a side")
+        raise ValueError(
+            f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and"
+            f" {MAX_SIDE} on a side"
+        )
 
 
 def _check_memory(source: Path | Buffer, size: tuple[int, int], kind: str | None) -> None:
-    """Refuse a request's image before its pixels are allocated.  `kind`: Pillow's name of the file format."""
-    needed_bytes = math.prod(size) * (COPIED_PIXEL_BYTES if kind in ("AVIF", "WEBP") else PIXEL_BYTES)
+    """Refuse a request's image before its pixels are allocated.
+
+    `kind`: Pillow's name of the file format.
+    """
+    needed_bytes = math.prod(size) * (
+        COPIED_PIXEL_BYTES if kind in ("AVIF", "WEBP") else PIXEL_BYTES
+    )
     if isinstance(source, Path):
         return
+
     what = f"decoding {size[0]}x{size[1]} pixels"
     if needed_bytes > max(BOMB_BYTES, BOMB_RATIO * len(source)):
-        raise InvalidImage(f"{what} needs {needed_bytes / 1e6:.0f} MB, so it counts as a decompression bomb; send a smaller image")
+        raise InvalidImage(
+            f"{what} needs {needed_bytes / 1e6:.0f} MB, so it counts as a decompression bomb; send"
+            " a smaller image"
+        )
     check_free_memory(what, needed_bytes)

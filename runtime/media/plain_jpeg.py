@@ -1,7 +1,9 @@
-"""Fast decoding of plain JPEG files: in colour and without metadata, as cameras' streams and OpenCV write them.
+"""Fast decoding of plain JPEG files: in colour and without metadata, as cameras' streams and OpenCV
+write them.
 
-Pillow parses a header in Python, which takes 0.25 ms after a network has emptied the caches.  A request needs the header twice, so these
-files go straight to Pillow's decoder.  Source of the format: ITU-T T.81, annex B.
+Pillow parses a header in Python, which takes 0.25 ms after a network has emptied the caches. A
+request needs the header twice, so these files go straight to Pillow's decoder. Source of the
+format: ITU-T T.81, annex B.
 """
 
 from __future__ import annotations
@@ -44,5 +46,8 @@ def read_plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
 
 
 def decode_plain(data: bytes | memoryview, size: tuple[int, int]) -> Image.Image:
-    """The image in RGB.  `size` must be that of `read_plain_size`.  Raises ValueError if the file is damaged."""
+    """The image in RGB.
+
+    `size` must be that of `read_plain_size`. Raises ValueError if the file is damaged.
+    """
     return Image.frombytes("RGB", size, data, "jpeg", "RGB", "")

@@ -1,7 +1,7 @@
 """Frames of video files, network streams and cameras, decoded with PyAV (the extra `video`).
 
-`read_frames` yields every frame of a source.  `follow_frames` also suits a live source: it drops the frames for which the caller is
-too slow, and opens a lost source again.
+`read_frames` yields every frame of a source. `follow_frames` also suits a live source: it drops the
+frames for which the caller is too slow, and opens a lost source again.
 """
 
 from __future__ import annotations
@@ -38,15 +38,22 @@ SUFFIXES = frozenset({
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
-"""The pause between attempts to reopen a lost source starts at the first value, and doubles up to the second."""
+"""The pause between attempts to reopen a lost source starts at the first value, and doubles up to
+the second.
+"""
 TRIAL_S, RECORDED_S, TRIAL_BYTES = 1.0, 20.0, 64 << 20
-"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or delivers more than RECORDED_S of video or TRIAL_BYTES."""
+"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or delivers more than
+RECORDED_S of video or TRIAL_BYTES.
+"""
 
 _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
-"""FFmpeg's names of the allowed file formats.  Playlists are left out, because they can name any other file."""
+"""FFmpeg's names of the allowed file formats.
+
+Playlists are left out, because they can name any other file.
+"""
 _NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
 _HDR_TRANSFERS = (16, 18)
-"""The transfer characteristics PQ and HLG.  Source: ITU-T H.273."""
+"""The transfer characteristics PQ and HLG. Source: ITU-T H.273."""
 _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
 """HOST or HOST:PORT."""
 
@@ -55,7 +62,7 @@ class VideoFrame(NamedTuple):
     """One upright image of a video."""
 
     number: int
-    """Number of the frame, from 0.  Dropped frames are counted too."""
+    """Number of the frame, from 0. Dropped frames are counted too."""
     at_s: float
     """Time since the start of the file, or since the first frame of a live source."""
     pixels: np.ndarray
@@ -65,27 +72,34 @@ class VideoFrame(NamedTuple):
 
 
 def is_video(source: str) -> bool:
-    """Whether the source is an address, a camera of Linux such as /dev/video0, or a file with the suffix of a video."""
+    """Whether the source is an address, a camera of Linux such as /dev/video0, or a file with the
+    suffix of a video.
+    """
     return _is_stream(source) or _is_camera(source) or Path(source).suffix.lower() in SUFFIXES
 
 
 def hide_password(source: str) -> str:
     """Return the source in a form that is safe to log.
 
-    An address keeps only its scheme, host and port, because cameras also take passwords in paths and queries.
+    An address keeps only its scheme, host and port, because cameras also take passwords in paths
+    and queries.
     """
     if not _is_stream(source):
         return source
     scheme, _, rest = source.partition("://")
     head, *tail = re.split(r"[/?#]", rest)
     place = head.rpartition("@")[2]
-    if "@" in "".join(tail) or not _PLACE.fullmatch(place):  # a later "@" may end a password that has one of those characters
+    # A later "@" may end a password that has one of those characters.
+    if "@" in "".join(tail) or not _PLACE.fullmatch(place):
         place = "..."
     return f"{scheme}://{place}"
 
 
 def read_frames(source: str) -> Generator[VideoFrame]:
-    """Every frame, until the file or the stream ends.  Raises InvalidDataset if it cannot be read or has no frame, and MissingExtra."""
+    """Every frame, until the file or the stream ends.
+
+    Raises InvalidDataset if it cannot be read or has no frame, and MissingExtra.
+    """
     with needs_extra("video", "reading a video"):
         import av
 
@@ -101,22 +115,41 @@ def read_frames(source: str) -> Generator[VideoFrame]:
                 raise InvalidDataset(f"{name} has a video track of an unknown codec")
             track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
             if track.codec_context.color_trc in _HDR_TRANSFERS:
-                log_state("the video is HDR, so the model gets washed-out colours; convert it to SDR", {"source": name}, "warning")
+                log_state(
+                    "the video is HDR, so the model gets washed-out colours; convert it to SDR",
+                    {"source": name},
+                    "warning",
+                )
             is_live, packets = _read_packets(source, container, track)
             first_s = None
             for packet in packets:
                 try:
                     frames = track.decode(packet)
                 except av.FFmpegError:  # the image recovers at the next key frame
-                    log_state("a damaged packet of the video is skipped", {"source": name, "frame": number}, "warning")
+                    log_state(
+                        "a damaged packet of the video is skipped",
+                        {"source": name, "frame": number},
+                        "warning",
+                    )
                     continue
                 for frame in frames:
-                    at_s = frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
+                    at_s = (
+                        frame.time
+                        if frame.time is not None
+                        else number / float(track.guessed_rate or 25)
+                    )
                     first_s = at_s if first_s is None else first_s
-                    yield VideoFrame(number, at_s - first_s, _convert_frame(frame, float(track.sample_aspect_ratio or 1)), is_live)
+                    yield VideoFrame(
+                        number,
+                        at_s - first_s,
+                        _convert_frame(frame, float(track.sample_aspect_ratio or 1)),
+                        is_live,
+                    )
                     number += 1
     except (av.FFmpegError, OSError) as exc:  # its own text has the password
-        raise InvalidDataset(f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}") from None
+        raise InvalidDataset(
+            f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}"
+        ) from None
     if not number:
         raise InvalidDataset(f"{name} has no frame that can be decoded")
 
@@ -124,24 +157,31 @@ def read_frames(source: str) -> Generator[VideoFrame]:
 def follow_frames(source: str, is_live: bool | None = None) -> Generator[VideoFrame]:
     """Every frame of a recording once, or the newest frames of a live source without end.
 
-    If `is_live` is None, it is detected from the source.  A live source that is lost is opened again.
+    If `is_live` is None, it is detected from the source. A live source that is lost is opened
+    again.
     Raises like `read_frames`; for a live source, only before its first frame.
     """
     frames = read_frames(source)
     first = next(frames)
     if is_live is None and first.is_live:
         is_live = True
-        log_state("the video counts as live, so frames may be dropped; --recording processes every frame", {})
+        log_state(
+            "the video counts as live, so frames may be dropped; --recording processes every frame",
+            {},
+        )
     if is_live:
         yield from _keep_newest(source, first, frames)
         return
+
     with closing(frames):
         yield first
         yield from frames
 
 
-def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) -> Generator[VideoFrame]:
-    """Read in a thread.  While the caller is busy, each new frame replaces the one before."""
+def _keep_newest(
+    source: str, first: VideoFrame, rest: Generator[VideoFrame]
+) -> Generator[VideoFrame]:
+    """Read in a thread. While the caller is busy, each new frame replaces the one before."""
     newest: queue.Queue[VideoFrame | Exception] = queue.Queue(1)
     stopping = threading.Event()
 
@@ -170,8 +210,13 @@ def _keep_newest(source: str, first: VideoFrame, rest: Generator[VideoFrame]) ->
         reader.join(FIRST_PAUSE_S * 4)  # a silent source would hold it for SILENCE_S
 
 
-def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: threading.Event) -> Generator[VideoFrame]:
-    """Yield the frames after the first, and reconnect whenever the source is lost.  Numbers and times continue across connections."""
+def _read_and_reconnect(
+    source: str, frames: Generator[VideoFrame], stopping: threading.Event
+) -> Generator[VideoFrame]:
+    """Yield the frames after the first, and reconnect whenever the source is lost.
+
+    Numbers and times continue across connections.
+    """
     details = {"source": hide_password(source)}
     number = 1
     first_s = time.monotonic()
@@ -190,8 +235,12 @@ def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: th
                     number += 1
         except InvalidDataset as exc:
             reason = str(exc)
+
         if not pause_s:
-            log_state("the video source is lost; trying again", details | {"reason": reason}, "warning")
+            log_state(
+                "the video source is lost; trying again", details | {"reason": reason}, "warning"
+            )
+
         pause_s = min(max(2 * pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
         frames = read_frames(source)
 
@@ -199,13 +248,17 @@ def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: th
 def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
     """The pixels, stretched, turned and mirrored as a player shows them.
 
-    The display matrix moves (x, y) to (a x + c y, b x + d y).  Source: libavutil/display.h of FFmpeg.
+    The display matrix moves (x, y) to (a x + c y, b x + d y). Source: libavutil/display.h of
+    FFmpeg.
     """
     width = min(max(1, round(frame.width * pixel_aspect)), MAX_PIXELS // frame.height)
-    pixels = frame.to_ndarray(format="rgb24", width=width, interpolation="BICUBIC", src_color_range=frame.color_range)
+    pixels = frame.to_ndarray(
+        format="rgb24", width=width, interpolation="BICUBIC", src_color_range=frame.color_range
+    )
     matrix = frame.side_data.get("DISPLAYMATRIX")
     if matrix is None:
         return pixels
+
     a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
     across, down = a, d
     if abs(b) > abs(a):
@@ -215,14 +268,28 @@ def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
 
 
 def _open(source: str, stack: ExitStack) -> InputContainer:
-    """Open the source.  Raises FFmpeg's errors.  RTSP goes over TCP, because lost UDP packets smear the image.
+    """Open the source.
 
-    An MP4 file is downloaded first if there is room.  Its index may be at its end, and not every server can go back from there.
+    Raises FFmpeg's errors. RTSP goes over TCP, because lost UDP packets smear the image.
+
+    An MP4 file is downloaded first if there is room. Its index may be at its end, and not every
+    server can go back from there.
     """
     import av
 
-    def connect(address: str | IO[bytes], kind: str | None = None, **options: str) -> InputContainer:
-        return stack.enter_context(av.open(address, "r", format=kind, options=options, timeout=SILENCE_S, metadata_errors="replace"))
+    def connect(
+        address: str | IO[bytes], kind: str | None = None, **options: str
+    ) -> InputContainer:
+        return stack.enter_context(
+            av.open(
+                address,
+                "r",
+                format=kind,
+                options=options,
+                timeout=SILENCE_S,
+                metadata_errors="replace",
+            )
+        )
 
     if _is_camera(source):
         return connect(source, "v4l2")
@@ -231,13 +298,28 @@ def _open(source: str, stack: ExitStack) -> InputContainer:
         return connect(f"file:{path}", protocol_whitelist="file", format_whitelist=_FILE_FORMATS)
     scheme, _, rest = source.partition("://")
     address = f"{scheme.lower()}://{rest}"
-    container = connect(address, protocol_whitelist=_NETWORK_PROTOCOLS, rtsp_transport="tcp", analyzeduration="500000", reconnect="1")
+    container = connect(
+        address,
+        protocol_whitelist=_NETWORK_PROTOCOLS,
+        rtsp_transport="tcp",
+        analyzeduration="500000",
+        reconnect="1",
+    )
     size = container.size or 0
-    if not 0 < size < shutil.disk_usage(tempfile.gettempdir()).free / 2 or "mp4" not in container.format.name:
+    if (
+        not 0 < size < shutil.disk_usage(tempfile.gettempdir()).free / 2
+        or "mp4" not in container.format.name
+    ):
         return container
     container.close()
     copy = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-    for part in connect(address, "data", protocol_whitelist=_NETWORK_PROTOCOLS, reconnect="1", raw_packet_size="65536").demux():
+    for part in connect(
+        address,
+        "data",
+        protocol_whitelist=_NETWORK_PROTOCOLS,
+        reconnect="1",
+        raw_packet_size="65536",
+    ).demux():
         copy.write(part)
         if copy.tell() >= size:
             break
@@ -245,7 +327,9 @@ def _open(source: str, stack: ExitStack) -> InputContainer:
     return connect(copy, "mov")
 
 
-def _read_packets(source: str, container: InputContainer, track: av.VideoStream) -> tuple[bool, Iterator[av.Packet[Any]]]:
+def _read_packets(
+    source: str, container: InputContainer, track: av.VideoStream
+) -> tuple[bool, Iterator[av.Packet[Any]]]:
     """Whether the source is live, and its packets."""
     packets = container.demux(track)
     if not _is_stream(source):
@@ -256,7 +340,9 @@ def _read_packets(source: str, container: InputContainer, track: av.VideoStream)
         return True, packets
     if (container.size or 0) > 0:
         return False, packets
-    # HTTP without a length: a recording arrives much faster than it plays, and a live stream cannot.
+
+    # HTTP without a length: a recording arrives much faster than it plays, and a live stream
+    # cannot.
     until_s = time.monotonic() + TRIAL_S
     tried = []
     video_s, num_bytes = 0.0, 0

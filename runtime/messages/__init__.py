@@ -1,11 +1,14 @@
-"""Messages: every value that crosses a process boundary, as an immutable typed struct. Start reading here.
+"""Messages: every value that crosses a process boundary, as an immutable typed struct.
 
-For each request, the device builds an observation from the telemetry of the nodes. Its policy or the client gives a decision, and the
-request ends in an outcome.
+Start reading here.
 
-New fields are appended and have defaults. The decoder checks the ranges that field types declare; structs that users build also
-check themselves in `__post_init__`. Names that end in `_at_s` are instants on the monotonic clock of the node that reports them.
-Only durations are compared across hosts.
+For each request, the device builds an observation from the telemetry of the nodes. Its policy or
+the client gives a decision, and the request ends in an outcome.
+
+New fields are appended and have defaults. The decoder checks the ranges that field types declare;
+structs that users build also check themselves in `__post_init__`. Names that end in `_at_s` are
+instants on the monotonic clock of the node that reports them. Only durations are compared across
+hosts.
 
     common.py               tiers, statuses, value ranges, request ids, tensor specifications
     requests.py             one request, from submission to outcome
@@ -84,7 +87,16 @@ from drlctl.runtime.messages.edges import (
     OfferQuery,
     ServiceQuery,
 )
-from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
+from drlctl.runtime.messages.feedback import (
+    IDLE_PERIOD_S,
+    PARTS,
+    PATH,
+    DecisionOrigin,
+    DeviceReport,
+    Drift,
+    Ended,
+    Part,
+)
 from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Wanted
 from drlctl.runtime.messages.releases import (
@@ -121,7 +133,16 @@ from drlctl.runtime.messages.secure_aggregation import (
     Revealed,
     Survivors,
 )
-from drlctl.runtime.messages.site import DeviceCall, DeviceReply, JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
+from drlctl.runtime.messages.site import (
+    DeviceCall,
+    DeviceReply,
+    JoinQuery,
+    Membership,
+    MembershipQuery,
+    Place,
+    ServerPlace,
+    SiteMessage,
+)
 from drlctl.runtime.messages.telemetry import (
     JobView,
     LinkView,
@@ -163,7 +184,14 @@ from drlctl.runtime.messages.training import (
     UpdateHeader,
     VersionOutcomes,
 )
-from drlctl.runtime.messages.training_job import MIN_HIDDEN, Architecture, FitJob, LocalSpec, PrivacyConfig, TauSpec
+from drlctl.runtime.messages.training_job import (
+    MIN_HIDDEN,
+    Architecture,
+    FitJob,
+    LocalSpec,
+    PrivacyConfig,
+    TauSpec,
+)
 from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery
 
 Message = (

@@ -3,7 +3,8 @@
     client  ManifestQuery(model)        ──►  device      ──►  ManifestFound and the manifest, or Refused
     node    ChunkQuery(sha256, offset)  ──►  controller  ──►  Chunk and its bytes, or NotHere
 
-A node asks for only so many bytes at a time as its link carries, so that answers and heartbeats do not wait behind whole files.
+A node asks for only so many bytes at a time as its link carries, so that answers and heartbeats do
+not wait behind whole files.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ import msgspec
 from drlctl.runtime.messages.common import Name, Tagged
 
 CHUNK_BYTES = 64 * 1024
-"""Largest chunk. It takes half a second on the slowest links of the shipped scenarios, and 5 ms at 100 Mbit/s."""
+"""Largest chunk.
+
+It takes half a second on the slowest links of the shipped scenarios, and 5 ms at 100 Mbit/s.
+"""
 MAX_ASKED_CHUNKS = 24
 """Most chunks that a node waits for. They allow 125 Mbit/s at a round trip of 100 ms."""
 MAX_FILE_BYTES = 1 << 30
@@ -47,7 +51,10 @@ class ChunkQuery(Tagged, kw_only=True):
 
 
 class Chunk(Tagged, kw_only=True):
-    """The reply to ChunkQuery. One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on."""
+    """The reply to ChunkQuery.
+
+    One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on.
+    """
 
     sha256: Sha256
     offset: FileBytes

@@ -1,17 +1,31 @@
 """Messages about nodes and links: heartbeats, episodes, measurements and status.
 
-Nodes form a chain from the device over the edge to the cloud, and "above" means nearer to the cloud.  There are three exchanges:
+Nodes form a chain from the device over the edge to the cloud, and "above" means nearer to the
+cloud. There are three exchanges:
 
-    Ping -> Pong                       a node learns that the upstream node is alive, and gets its telemetry
-    StartEpisode -> EpisodeStarted     a client begins an episode: a seeded sequence of requests, for training or for an evaluation
-    StatusQuery -> StatusReport        a node tells its state; the controller, which manages the site's nodes, sends a ControllerReport
+    Ping -> Pong                       a node learns that the upstream node is alive, and gets its
+                                       telemetry
+    StartEpisode -> EpisodeStarted     a client begins an episode: a seeded sequence of requests,
+                                       for training or for an evaluation
+    StatusQuery -> StatusReport        a node tells its state; the controller, which manages the
+                                       site's nodes, sends a ControllerReport
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tagged, Tier
+from drlctl.runtime.messages.common import (
+    Count,
+    DecidedBy,
+    Fraction,
+    Name,
+    NotNegative,
+    Software,
+    Status,
+    Tagged,
+    Tier,
+)
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition, Problem
@@ -29,7 +43,10 @@ class Ping(Tagged, kw_only=True, omit_defaults=True):
 
     sequence: int
     sender: Name | None = None
-    """The sender's name, if the topology has named nodes. The receiver emulates the link of that name."""
+    """The sender's name, if the topology has named nodes.
+
+    The receiver emulates the link of that name.
+    """
 
 
 class Pong(Tagged, kw_only=True):
@@ -39,16 +56,24 @@ class Pong(Tagged, kw_only=True):
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...] = ()
     others_load: NotNegative = 0.0
-    """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
+    """Seconds of work per second that others than the receiver have offered to the node since the
+    receiver's last heartbeat.
+    """
     others_shares: tuple[Fraction, ...] = ()
-    """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/core/peers/contention.py)."""
+    """For each of `nodes`, the share of its recent requests that other nodes have sent it
+    (runtime/core/peers/contention.py).
+    """
     num_others: Count = 0
-    """Number of nodes below the sender, other than the receiver, that have recently sent a heartbeat."""
+    """Number of nodes below the sender, other than the receiver, that have recently sent a
+    heartbeat.
+    """
     receipt: Receipt | None = None
 
 
 class Leaving(Tagged, kw_only=True):
-    """A stopping node to the downstream nodes: send no further work. They send it back once they have no work left on that node.
+    """A stopping node to the downstream nodes: send no further work.
+
+    They send it back once they have no work left on that node.
 
     A device also sends it to an edge that it has left for another one.
     """
@@ -57,15 +82,21 @@ class Leaving(Tagged, kw_only=True):
 class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
     """Start of a client's episode: sent to the device, which passes it on to the upstream nodes.
 
-    Nodes drop this client's unfinished requests and restart its emulated links from `seed`. Requests of other clients continue.
-    Each node answers with EpisodeStarted once all upstream nodes have answered.
+    Nodes drop this client's unfinished requests and restart its emulated links from `seed`.
+    Requests of other clients continue. Each node answers with EpisodeStarted once all upstream
+    nodes have answered.
     """
 
     seed: int
     starts_in_s: NotNegative
-    """Time until the episode's time zero. The message skips emulated delays, so that all nodes have the same time zero."""
+    """Time until the episode's time zero.
+
+    The message skips emulated delays, so that all nodes have the same time zero.
+    """
     decides: bool = False
-    """In place of the device's policy, the client receives each Observation, and answers with Decided on the same connection."""
+    """In place of the device's policy, the client receives each Observation, and answers with
+    Decided on the same connection.
+    """
     is_guest: bool = False
     """The nodes keep the caches that clients share, even if no other client is present."""
     client: int = 0
@@ -73,7 +104,10 @@ class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
 
 
 class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
-    """A client's episode goes on after a pause, so its emulated links go back to that time of their traces. It has no reply.
+    """A client's episode goes on after a pause, so its emulated links go back to that time of their
+    traces.
+
+    It has no reply.
 
     It takes the way of StartEpisode. The client sends it when it has no unfinished requests.
     """
@@ -153,7 +187,9 @@ class StatusReport(Tagged, kw_only=True):
     processor: str = ""
     """Its processor, and the cores that the node may use."""
     providers: dict[str, tuple[str, ...]] = {}
-    """`model/variant` -> ONNX Runtime's execution providers that compute its loaded segments, such as `cuda` and `cpu`."""
+    """`model/variant` -> ONNX Runtime's execution providers that compute its loaded segments, such
+    as `cuda` and `cpu`.
+    """
     stopping: bool = False
     """Whether the node only finishes the requests that it has accepted."""
     decisions: tuple[DecisionCount, ...] = ()
@@ -161,7 +197,8 @@ class StatusReport(Tagged, kw_only=True):
     latencies: LatencyCounts | None = None
     """Device only: the histogram of the latencies of answered requests."""
     drift: tuple[Drift, ...] = ()
-    """Device only: measured times against those of its policy's cost model, or of its fallback's."""
+    """Device only: measured times against those of its policy's cost model, or of its fallback's.
+    """
     policy: PolicyView | None = None
     """Device only: how the device gets its decisions."""
     edges: tuple[EdgeView, ...] = ()
@@ -190,7 +227,9 @@ class ControllerReport(Tagged, kw_only=True):
     pid: int
     stopping: bool
     decisions: dict[str, int] = {}
-    """`by/reason` -> number of decisions that devices have reported, as in the metric `drlctl_decisions_total`."""
+    """`by/reason` -> number of decisions that devices have reported, as in the metric
+    `drlctl_decisions_total`.
+    """
     problems: tuple[Problem, ...] = ()
     """The site's problems, limited to the first few of each kind."""
     unconfirmed: dict[Tier, list[str]] = {}
@@ -199,9 +238,13 @@ class ControllerReport(Tagged, kw_only=True):
     """Address of the dashboard; empty for none."""
     software: Software = ""
     device_software: dict[str, Software] = {}
-    """Device name -> its drlctl version, for the first few devices whose version differs from the controller's."""
+    """Device name -> its drlctl version, for the first few devices whose version differs from the
+    controller's.
+    """
     device_gaps: dict[str, str] = {}
-    """Device name -> `NodeTelemetry.list_gaps` as one text, for the first few devices that have any."""
+    """Device name -> `NodeTelemetry.list_gaps` as one text, for the first few devices that have
+    any.
+    """
     num_with_gaps: Count = 0
     rollout: RolloutView = RolloutView()
     num_devices: Count = 0

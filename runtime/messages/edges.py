@@ -1,13 +1,15 @@
 """Messages with which a device chooses its edge, and with which a service moves to another edge.
 
-An edge is a server near the devices, and its service is the work that it does for them.  An operator moves that service, for example before
-switching the edge off: the devices change over to another edge.
+An edge is a server near the devices, and its service is the work that it does for them. An operator
+moves that service, for example before switching the edge off: the devices change over to another
+edge.
 
     device    OfferQuery    ──►  each edge that it trusts  ──►  Offer          up to twice a second
     operator  DevicesQuery  ──►  the old edge              ──►  DevicesReport  repeated until its devices have left
 
-Each question may be lost or repeated. The old edge learns of a move from a release, which is the signed configuration
-that the site's controller gives to all nodes. Its devices learn of the move from the next Offer.
+Each question may be lost or repeated. The old edge learns of a move from a release, which is the
+signed configuration that the site's controller gives to all nodes. Its devices learn of the move
+from the next Offer.
 """
 
 from __future__ import annotations
@@ -27,13 +29,18 @@ class OfferQuery(Tagged, kw_only=True):
 
     request_id: int
     used_by: Name | None = None
-    """Name of the device that asks, if it sends its requests to this edge or still waits for responses."""
+    """Name of the device that asks, if it sends its requests to this edge or still waits for
+    responses.
+    """
     is_idle: bool = False
     """Whether its next question may take IDLE_PERIOD_S."""
 
 
 class Offer(Tagged, kw_only=True):
-    """The reply to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
+    """The reply to OfferQuery.
+
+    When its service moves, an edge also sends one to its devices, because idle ones ask rarely.
+    """
 
     request_id: int
     """The id of the OfferQuery; 0 for an offer that the edge sends unasked."""

@@ -1,8 +1,11 @@
-"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and measured times.
+"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and
+measured times.
 
-A device decides and serves its requests itself.  Afterwards it sends a `DeviceReport` to the site's controller, which watches the devices
-and gives them their models and policies.  A report has an `Ended` for each request, and a `DecisionOrigin` with what the policy saw.
-Triples are in the order device, edge, cloud.  Pairs are for the two links: the uplink to the edge, and the wan from there to the cloud.
+A device decides and serves its requests itself. Afterwards it sends a `DeviceReport` to the site's
+controller, which watches the devices and gives them their models and policies. A report has an
+`Ended` for each request, and a `DecisionOrigin` with what the policy saw. Triples are in the order
+device, edge, cloud. Pairs are for the two links: the uplink to the edge, and the wan from there to
+the cloud.
 """
 
 from __future__ import annotations
@@ -11,7 +14,16 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status, Tagged
+from drlctl.runtime.messages.common import (
+    MAX_NAME_CHARS,
+    Count,
+    DecidedBy,
+    Name,
+    Reason,
+    Software,
+    Status,
+    Tagged,
+)
 from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
@@ -23,19 +35,26 @@ MAX_ENDED = 32
 """Most requests in a report. The controller answers nobody while it reads one."""
 MAX_DRIFTS = 32
 IDLE_PERIOD_S = 60.0
-"""Time between two heartbeats, and two reports, of an idle device. Mobile networks forget silent connections after some minutes."""
+"""Time between two heartbeats, and two reports, of an idle device.
+
+Mobile networks forget silent connections after some minutes.
+"""
 MAX_AMOUNT = 1e6
 Amount = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_AMOUNT)]
 """Seconds or joules. The limit keeps sums finite."""
 
 Part = Literal["device", "uplink", "edge", "wan", "cloud", "latency", "load"]
-"""The tiers and links in the order of a request's path, the whole path, and the time between two requests."""
+"""The tiers and links in the order of a request's path, the whole path, and the time between two
+requests.
+"""
 PARTS: tuple[Part, ...] = get_args(Part)
 PATH = PARTS[:5]
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """An Outcome in short form, without the response, because it may share a slow link with the requests."""
+    """An Outcome in short form, without the response, because it may share a slow link with the
+    requests.
+    """
 
     request_id: int
     """The id that the request has in its Observation."""
@@ -63,7 +82,9 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:
         """Time on device, uplink, edge, wan and cloud, waiting included."""
-        device_s, edge_s, cloud_s = (queue_s + busy_s for queue_s, busy_s in zip(self.queue_s, self.busy_s, strict=True))
+        device_s, edge_s, cloud_s = (
+            queue_s + busy_s for queue_s, busy_s in zip(self.queue_s, self.busy_s, strict=True)
+        )
         return device_s, self.transfer_s[0], edge_s, self.transfer_s[1], cloud_s
 
 
@@ -76,15 +97,22 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     digest: Digest = ""
     """Digest of the policy that was responsible for the request; empty for none."""
     turn: Count | None = None
-    """In a canary, a new release and the present one take turns.  This is the number of the request's turn; None outside a canary."""
+    """In a canary, a new release and the present one take turns.
+
+    This is the number of the request's turn; None outside a canary.
+    """
     age_s: Amount = 0.0
     """Time from the observation to the report."""
     is_unfit: bool = False
-    """Whether the release in use took the request in the candidate's turn, because its input does not fit the candidate."""
+    """Whether the release in use took the request in the candidate's turn, because its input does
+    not fit the candidate.
+    """
 
 
 class Drift(msgspec.Struct, frozen=True, kw_only=True):
-    """The time that a part takes now, and the time that the policy expects of it (drlctl/policy/drift.py)."""
+    """The time that a part takes now, and the time that the policy expects of it
+    (drlctl/policy/drift.py).
+    """
 
     part: Part
     expected_s: Annotated[float, msgspec.Meta(ge=1e-9, le=MAX_AMOUNT)]
@@ -105,13 +133,23 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
     def describe(self) -> str:
         """The drift in words."""
         if self.part == "load":
-            return f"a request comes every {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms for {self.model}"
+            return (
+                f"a request comes every {self.measured_s * 1e3:.1f} ms instead of"
+                f" {self.expected_s * 1e3:.1f} ms for {self.model}"
+            )
         subject = "a request" if self.part == "latency" else f"the {self.part}"
-        return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms for {self.model}"
+        return (
+            f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f}"
+            f" ms for {self.model}"
+        )
 
 
 class DeviceReport(Tagged, kw_only=True):
-    """Device to its controller: the requests that have ended since the last report, and the present state. The response is a Rollout."""
+    """Device to its controller: the requests that have ended since the last report, and the present
+    state.
+
+    The response is a Rollout.
+    """
 
     name: Name
     emulated: bool
@@ -131,7 +169,8 @@ class DeviceReport(Tagged, kw_only=True):
     """From the policies in use, the worst first."""
     goals: GoalViews = ()
     num_omitted: Count = 0
-    """Number of earlier requests that were left out of all reports because of the traffic budget."""
+    """Number of earlier requests that were left out of all reports because of the traffic budget.
+    """
     condition: Condition = Condition()
     rate_per_s: Amount = 0.0
     """The recent arrival rate, including requests that reports leave out."""

@@ -1,10 +1,12 @@
 """The goals of a device's owner, and how well the device meets each.
 
-The owner sets `Goals`: a share of requests in time, and budgets for traffic and energy.  A device turns the
-share in time and the budgets into prices (runtime/core/accounts.py).  A price is an extra cost that its policy sees, and it rises while the
-device falls short of the goal.  Its unit is the cost of one missed deadline.
+The owner sets `Goals`: a share of requests in time, and budgets for traffic and energy. A device
+turns the share in time and the budgets into prices (runtime/core/accounts.py). A price is an extra
+cost that its policy sees, and it rises while the device falls short of the goal. Its unit is the
+cost of one missed deadline.
 
-A device reports a `GoalView` for each goal.  `summarise_goals` reduces the views of many devices to the worst one for each goal.
+A device reports a `GoalView` for each goal. `summarise_goals` reduces the views of many devices to
+the worst one for each goal.
 """
 
 from __future__ import annotations
@@ -20,21 +22,34 @@ GoalState = Literal["met", "at risk", "violated"]
 GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
 GoalName = Literal["in_time", "max_degraded", "traffic_bytes", "energy_joules"]
 GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
-GOAL_TITLES = {"in_time": "SLO", "max_degraded": "degradation limit", "traffic_bytes": "traffic budget", "energy_joules": "energy budget"}
+GOAL_TITLES = {
+    "in_time": "SLO",
+    "max_degraded": "degradation limit",
+    "traffic_bytes": "traffic budget",
+    "energy_joules": "energy budget",
+}
 MAX_NOTE_CHARS = 200
 MAX_AUDIT_VIEWS = 8
 SLO_INFEASIBLE = "SLO infeasible"
 
 
 class Goals(Config, kw_only=True):
-    """What each device must achieve.  If goals conflict, `in_time` yields."""
+    """What each device must achieve. If goals conflict, `in_time` yields."""
 
     in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None
-    """Target SLO attainment: share of the requests that must be on time, such as 0.99. `--on-time` sets it."""
+    """Target SLO attainment: share of the requests that must be on time, such as 0.99.
+
+    `--on-time` sets it.
+    """
     traffic_bytes: Positive | None = None
-    """Bytes that a device may exchange with its servers and its controller in a period, with heartbeats, reports and packet headers."""
+    """Bytes that a device may exchange with its servers and its controller in a period, with
+    heartbeats, reports and packet headers.
+    """
     energy_joules: Positive | None = None
-    """Modelled energy that a device may spend on requests in a period, above its idle power. Beyond it, the device refuses requests."""
+    """Modelled energy that a device may spend on requests in a period, above its idle power.
+
+    Beyond it, the device refuses requests.
+    """
     period_s: Positive = 30 * 86_400.0
     """The period of the budgets, of `in_time` and of `lossy.max_share`. The default is 30 days."""
 
@@ -63,16 +78,25 @@ class AuditView(msgspec.Struct, frozen=True):
     choice: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)]
     num_audited: Count
     agreement: Fraction
-    """The share of them with the full model's prediction. For a detector, the mean F1 score of their objects."""
+    """The share of them with the full model's prediction.
+
+    For a detector, the mean F1 score of their objects.
+    """
     confidence_error: Fraction | None
-    """Mean absolute difference between their confidence and the full model's; None if they have no confidence."""
+    """Mean absolute difference between their confidence and the full model's.
+
+    It is None if they have no confidence.
+    """
     is_withdrawn: bool
 
     def describe(self) -> str:
         """The figures in words."""
         state = "is withdrawn, and " if self.is_withdrawn else ""
         plural = "" if self.num_audited == 1 else "s"
-        text = f"{self.choice} of {self.model} {state}had an agreement of {self.agreement:.0%} in {self.num_audited} audit{plural}"
+        text = (
+            f"{self.choice} of {self.model} {state}had an agreement of {self.agreement:.0%} in"
+            f" {self.num_audited} audit{plural}"
+        )
         if self.confidence_error is None:
             return text
         return f"{text} (confidence off by {self.confidence_error:.2f} on average)"
@@ -87,7 +111,9 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     value: NotNegative
     """The value reached in the last period."""
     price: NotNegative = 0.0
-    """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a joule."""
+    """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a
+    joule.
+    """
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
     audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()
     has_data: bool = True
@@ -104,6 +130,7 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
         else:
             unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
             text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit} used"
+
         details = "; ".join(filter(None, (text, self.note, *map(AuditView.describe, self.audits))))
         return f"{GOAL_TITLES[self.name]} {self.state} on {device}: {details}"
 
@@ -154,7 +181,12 @@ def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:
     """A summary of each goal that any of the named devices has."""
     summaries = []
     for name in GOAL_NAMES:
-        found = [(device, view) for device, views in devices.items() for view in views if view.name == name]
+        found = [
+            (device, view)
+            for device, views in devices.items()
+            for view in views
+            if view.name == name
+        ]
         if found:
             states = [view.state for _, view in found if view.has_data]
             counts = {state: states.count(state) for state in GOAL_STATES}

@@ -1,4 +1,6 @@
-"""The problems of a site, and the condition that each node reports. drlctl/monitoring/health.py has the rules."""
+"""The problems of a site, and the condition that each node reports. drlctl/monitoring/health.py has
+the rules.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,10 @@ from drlctl.runtime.messages.common import Count
 MAX_ERROR_CHARS = 500
 Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
 UNREACHED = "does not reach the {}; check that it runs, and the network"
-"""The text of a fault of the kind `link`, after the node's name. It takes the peer, such as "cloud"."""
+"""The text of a fault of the kind `link`, after the node's name.
+
+It takes the peer, such as "cloud".
+"""
 
 ProblemKind = Literal[
     "down",
@@ -44,7 +49,9 @@ class Problem(msgspec.Struct, frozen=True):
 
     @property
     def topic(self) -> str:
-        """A key that stays the same while the problem's figures change: its kind, or a goal with its state."""
+        """A key that stays the same while the problem's figures change: its kind, or a goal with
+        its state.
+        """
         if self.kind == "goal":
             # The text begins like "SLO violated on ...".
             return self.text.partition(" on ")[0]
@@ -59,4 +66,6 @@ class Condition(msgspec.Struct, frozen=True, array_like=True):
     membership: Count = 0
     """The number of the membership that it has applied; 0 outside a site."""
     faults: dict[ProblemKind, Error] = {}
-    """Kind of problem -> its description, as the rest of a sentence that begins with the node's name."""
+    """Kind of problem -> its description, as the rest of a sentence that begins with the node's
+    name.
+    """

@@ -14,13 +14,18 @@ class NetworkSpec(Config, kw_only=True):
     """The network that a job trains."""
 
     factory: str = "drlctl.runtime.models.networks.compact:compact_cnn"
-    """Callable `package.module:factory` that returns a torch `nn.Module`. A node builds only networks that its operator allows."""
+    """Callable `package.module:factory` that returns a torch `nn.Module`.
+
+    A node builds only networks that its operator allows.
+    """
     arguments: dict[str, Any] = {}
     """Keyword arguments of the factory."""
 
 
 class ModelFacts(Config, kw_only=True):
-    """What nodes need to train a model that only the trainer's host has.  runtime/training/model.py fills it in."""
+    """What nodes need to train a model that only the trainer's host has. runtime/training/model.py
+    fills it in.
+    """
 
     version: Version
     input: TensorSpec
@@ -46,11 +51,17 @@ class ModelFacts(Config, kw_only=True):
     num_trained: Count = 0
     """Number of values that have gradients."""
     num_parameters: Count = 0
-    """Number of trained values and running statistics, which every round sends (runtime/training/common/flat.py)."""
+    """Number of trained values and running statistics, which every round sends
+    (runtime/training/common/flat.py).
+    """
     num_frozen: Count = 0
     """Number of frozen values, which a client gets only once."""
     probe: tuple[float, ...] = ()
-    """What the network answers with made-up weights, by which a node checks its code (runtime/training/common/probe.py). Empty: unknown."""
+    """What the network answers with made-up weights, by which a node checks its code
+    (runtime/training/common/probe.py).
+
+    Empty: unknown.
+    """
     new_classes: list[Count] = []
     """Numbers of the job's classes that the model lacks."""
 
@@ -59,16 +70,26 @@ class DataSpec(Config, kw_only=True):
     """The examples of a job, and their partition among the clients."""
 
     source: NameOrPath = "digits"
-    """Data set: `digits`, a folder with a subfolder for each class, or a .npz file. On a site, the devices' name for their data.
+    """Data set: `digits`, a folder with a subfolder for each class, or a .npz file.
 
-    A node looks the name up among the data sets that its operator has named (runtime/training/access.py)."""
+    On a site, the devices' name for their data.
+
+    A node looks the name up among the data sets that its operator has named
+    (runtime/training/access.py).
+    """
     partition: Literal["iid", "dirichlet", "own"] = "dirichlet"
-    """Partition among clients: IID, or skewed by label (Dirichlet). `own`: nothing is
-    divided, because each client has other data under the name `source`. `drlctl fit` sets that on a site."""
+    """Partition among clients: IID, or skewed by label (Dirichlet). `own`: nothing is divided,
+    because each client has other data under the name `source`. `drlctl fit` sets that on a site.
+    """
     held_back: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
-    """Held-out share of the examples, on which accuracy is measured, unless the data have a validation or test split."""
+    """Held-out share of the examples, on which accuracy is measured, unless the data have a
+    validation or test split.
+    """
     alpha: Positive = 0.5
-    """Concentration of the Dirichlet distribution. The smaller it is, the more the clients' labels differ."""
+    """Concentration of the Dirichlet distribution.
+
+    The smaller it is, the more the clients' labels differ.
+    """
     num_clients: AtLeastOne = 8
     """Clients of the job. Each is a device."""
     seed: int = 0
@@ -78,7 +99,10 @@ class DataSpec(Config, kw_only=True):
     examples_per_client: Count = 0
     """Maximum examples per client, drawn at random from its own. 0: no limit."""
     private: bool = False
-    """Whether examples must stay with their owners. Then `centralised` jobs and copies for slow clients (`stragglers`) are rejected."""
+    """Whether examples must stay with their owners.
+
+    Then `centralised` jobs and copies for slow clients (`stragglers`) are rejected.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -1,4 +1,6 @@
-"""Calls of split training and of centralised training, in which activations or examples leave the clients."""
+"""Calls of split training and of centralised training, in which activations or examples leave the
+clients.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +8,22 @@ from typing import Literal
 
 from drlctl.runtime.messages.common import Count, NotNegative, Tagged
 
-Leg = Literal["weights", "part", "activations", "logits", "logit_gradients", "gradients", "update", "restart"]
-"""Content of a SplitStep (runtime/training/split/tasks.py). `restart`: the device has lost the round's state."""
+Leg = Literal[
+    "weights", "part", "activations", "logits", "logit_gradients", "gradients", "update", "restart"
+]
+"""Content of a SplitStep (runtime/training/split/tasks.py).
+
+`restart`: the device has lost the round's state.
+"""
 
 
 class SplitStep(Tagged, kw_only=True, omit_defaults=True):
-    """One message of one training step between device and server. float32 tensors follow, none with `restart`.
+    """One message of one training step between device and server. float32 tensors follow, none with
+    `restart`.
 
-    `part`: the weights of the device's stages [P]. `activations`: the tensors of the cut, [N, ...] each, then labels int64 [N] unless
-    they stay on the device. Gradients have the order of the tensors that they belong to.
+    `part`: the weights of the device's stages [P]. `activations`: the tensors of the cut, [N, ...]
+    each, then labels int64 [N] unless they stay on the device. Gradients have the order of the
+    tensors that they belong to.
     """
 
     round: Count
@@ -35,13 +44,19 @@ class SplitStep(Tagged, kw_only=True, omit_defaults=True):
 
 
 class Wanted(Tagged, kw_only=True):
-    """Server to client in centralised training: send some examples from index `first` on. The server has those before it."""
+    """Server to client in centralised training: send some examples from index `first` on.
+
+    The server has those before it.
+    """
 
     first: Count
 
 
 class Upload(Tagged, kw_only=True):
-    """The reply to Wanted. Two tensors follow, unless the server has all examples: images [N, 1, ...] and labels int64 [N]."""
+    """The reply to Wanted.
+
+    Two tensors follow, unless the server has all examples: images [N, 1, ...] and labels int64 [N].
+    """
 
     joules: NotNegative
     """Modelled energy of the uploads since the last such message."""

@@ -1,4 +1,5 @@
-"""Messages with which a controller gives releases to its nodes: versions of models, and the policies with which devices decide.
+"""Messages with which a controller gives releases to its nodes: versions of models, and the
+policies with which devices decide.
 
 node                               controller
   DeviceReport, NodeReport ──►
@@ -20,7 +21,10 @@ from drlctl.runtime.messages.health import Condition, Error
 KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
 """The error of a node that no longer tries a release."""
 MAX_TURN_REQUESTS = 120
-"""Most requests of a device in one turn of a canary. So a candidate does not go on deciding if the controller fails."""
+"""Most requests of a device in one turn of a canary.
+
+So a candidate does not go on deciding if the controller fails.
+"""
 
 Digest = Annotated[str, msgspec.Meta(max_length=64)]
 """The digest of a policy; empty for none."""
@@ -36,7 +40,10 @@ class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CanaryTurn(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a canary in which one release gets the requests. A canary compares a new release, the candidate, with the present one."""
+    """A part of a canary in which one release gets the requests.
+
+    A canary compares a new release, the candidate, with the present one.
+    """
 
     number: Count
     is_candidates: bool
@@ -53,7 +60,10 @@ class Rollout(Tagged, kw_only=True, omit_defaults=True):
     turn: CanaryTurn | None = None
     """None unless the device takes part in the candidate's canary."""
     limits: bytes = b""
-    """The limits of the owner's last order, as JSON of RequestLimits (runtime/core/policy.py). Empty: the node keeps its limits."""
+    """The limits of the owner's last order, as JSON of RequestLimits (runtime/core/policy.py).
+
+    Empty: the node keeps its limits.
+    """
 
 
 class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -68,7 +78,10 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class NodeReport(Tagged, kw_only=True):
-    """An edge, a cloud, or a node that is starting, to its controller: what it runs. The response is a Rollout."""
+    """An edge, a cloud, or a node that is starting, to its controller: what it runs.
+
+    The response is a Rollout.
+    """
 
     name: Name
     tier: Tier
@@ -98,20 +111,24 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def behind(self) -> list[NodeReport]:
-        """The nodes that do not use the present release, and the devices that still take requests for an earlier one."""
+        """The nodes that do not use the present release, and the devices that still take requests
+        for an earlier one.
+        """
         return [node for node in self.nodes if is_behind(node, self.present, self.candidate)]
 
 
 def is_behind(node: NodeReport, present: int, candidate: int) -> bool:
     """Whether a node still serves another release than these."""
-    return node.release.present != present or (node.tier == "device" and not {present, candidate}.issuperset(node.release.held))
+    return node.release.present != present or (
+        node.tier == "device" and not {present, candidate}.issuperset(node.release.held)
+    )
 
 
 class PolicyView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How a device gets its decisions."""
 
     digests: dict[Name, Digest] = {}
-    """Model -> its policy.  Reports to the controller leave it out."""
+    """Model -> its policy. Reports to the controller leave it out."""
     controller: Literal["none", "connected", "unreachable"] = "none"
     failure: Error = ""
     """Why a policy in use has lately given no valid decisions; empty if none has failed."""

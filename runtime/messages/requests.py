@@ -32,10 +32,13 @@ MAX_LABEL_CHARS = 1000
 
 
 class Decision(Tagged, kw_only=True, omit_defaults=True):
-    """Where and how one request runs: stages [0,p) on the device, [p,q) on the edge, [q,end) in the cloud.
+    """Where and how one request runs: stages [0,p) on the device, [p,q) on the edge, [q,end) in the
+    cloud.
 
-    `cuts` has the partition points (p, q) with 0 <= p <= q <= end, `end` being the number of stages that `exit` needs.
-    Raises InvalidDecision for impossible partition points. `Manifest.check` checks the decision against a model.
+    `cuts` has the partition points (p, q) with 0 <= p <= q <= end, `end` being the number of stages
+    that `exit` needs.
+    Raises InvalidDecision for impossible partition points. `Manifest.check` checks the decision
+    against a model.
     """
 
     model: str
@@ -44,17 +47,24 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     exit: int
     """Index of the exit; the last one is that of the full model."""
     early_exit: bool = False
-    """Stop at the first exit up to `exit` whose normalised entropy is below the variant's calibrated threshold."""
+    """Stop at the first exit up to `exit` whose normalised entropy is below the variant's
+    calibrated threshold.
+    """
     codec: str = "identity"
     """Codec of the tensors on the links (runtime/transport/codecs)."""
     tau: int | None = None
-    """Aggregation frequency (local steps per round) of a training job that runs alongside inference; None: no change."""
+    """Aggregation frequency (local steps per round) of a training job that runs alongside
+    inference; None: no change.
+    """
     route: str = ""
-    """Name of the server to which the request goes first; empty: the one that the device has chosen, which is in the observation.
-    If that server is lost, the request may take another route."""
+    """Name of the server to which the request goes first; empty: the one that the device has
+    chosen, which is in the observation. If that server is lost, the request may take another route.
+    """
     first: tuple[str, int] | None = None
-    """Makes it a cascade: the device first computes this variant up to this exit, and answers if its risk of disagreeing with the full
-    model is low enough. Otherwise the request escalates to the other fields, which must be exact."""
+    """Makes it a cascade: the device first computes this variant up to this exit, and answers if
+    its risk of disagreeing with the full model is low enough. Otherwise the request escalates to
+    the other fields, which must be exact.
+    """
 
     def __post_init__(self) -> None:
         p, q = self.cuts
@@ -62,10 +72,19 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
             raise InvalidDecision(f"partition points must satisfy 0 <= p <= q, got p={p}, q={q}")
         if self.exit < 0:
             raise InvalidDecision(f"exit must be >= 0, got {self.exit}")
-        if max(len(self.model), len(self.variant), len(self.codec), len(self.route)) > MAX_NAME_CHARS:
-            raise InvalidDecision(f"model, variant, codec and route names are at most {MAX_NAME_CHARS} characters long")
+        if (
+            max(len(self.model), len(self.variant), len(self.codec), len(self.route))
+            > MAX_NAME_CHARS
+        ):
+            raise InvalidDecision(
+                f"model, variant, codec and route names are at most {MAX_NAME_CHARS} characters"
+                " long"
+            )
         if self.first is not None and (self.first[1] < 0 or len(self.first[0]) > MAX_NAME_CHARS):
-            raise InvalidDecision(f"a cascade begins with a variant of at most {MAX_NAME_CHARS} characters, and an exit >= 0")
+            raise InvalidDecision(
+                f"a cascade begins with a variant of at most {MAX_NAME_CHARS} characters, and an"
+                " exit >= 0"
+            )
         if self.tau is not None and self.tau < 1:
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
 
@@ -76,7 +95,9 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
         return replace(self, tau=None, route="")
 
     def label(self) -> str:
-        """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last.
+        """Short text such as `int8 x1 d2-e5`.
+
+        `x<1`: may stop before exit 1. A codec other than identity comes last.
 
         A cascade begins with its first step: `int8 x0 then fp32 x1 d0-e5`.
         """
@@ -98,27 +119,47 @@ class Submit(Tagged, kw_only=True):
     waited_s: float = 0.0
     """Time since the intended arrival, for open-loop clients that are late."""
     tenant: str = ""
-    """Tenant that the request is accounted to (runtime/inference/tenancy.py); empty: the nodes' first tenant."""
+    """Tenant that the request is accounted to (runtime/inference/tenancy.py); empty: the nodes'
+    first tenant.
+    """
     stream: str = ""
     """Name of the camera or other stream whose next frame this input is; empty: none."""
     fresh: bool = False
     """Always compute the response: no node uses or fills a cache or filter for this request."""
     max_similarity: Fraction = 1.0
-    """Largest structural similarity (SSIM) between the image and what can be rebuilt of it from the data that leave the device."""
+    """Largest structural similarity (SSIM) between the image and what can be rebuilt of it from the
+    data that leave the device.
+    """
     with_output: bool = False
-    """Send the exit's output (a generator's image, a classifier's logits) as a tensor behind the Outcome."""
+    """Send the exit's output (a generator's image, a classifier's logits) as a tensor behind the
+    Outcome.
+    """
     version: Version = ""
-    """Version of the model for which the client prepares the input and reads the response; empty: any. A device without it refuses."""
+    """Version of the model for which the client prepares the input and reads the response; empty:
+    any.
+
+    A device without it refuses.
+    """
     frame_at_s: NotNegative | None = None
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
     label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
-    """Name of the right class, if the client knows it. The device only compares the response with it, and sends it nowhere."""
+    """Name of the right class, if the client knows it.
+
+    The device only compares the response with it, and sends it nowhere.
+    """
     wants_objects: WantsObjects = False
-    """For one image and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
+    """For one image and a detector: the output is float32 [N, 6], the objects of `find_objects`, in
+    place of the network's tensors.
+    """
     grace_s: NotNegative = 0.0
-    """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
+    """Time from the deadline to the timeout. 0 makes the deadline hard.
+
+    Otherwise it is an SLO, and a later response has status `late`.
+    """
     is_second_choice: bool = False
-    """Whether the input did not fit the version that the device had asked for, so that `version` is another one."""
+    """Whether the input did not fit the version that the device had asked for, so that `version` is
+    another one.
+    """
     exact: bool = False
     """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
     omitted: OmittedOutputs = ()
@@ -126,10 +167,17 @@ class Submit(Tagged, kw_only=True):
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
-        if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF and 0.0 <= self.grace_s < INF):
+        if not (
+            0.0 <= self.deadline_s < INF
+            and 0.0 <= self.waited_s < INF
+            and 0.0 <= self.grace_s < INF
+        ):
             check_not_negative(self, "deadline_s", "waited_s", "grace_s")
         if (num_chars := max(len(self.tenant), len(self.stream))) > MAX_NAME_CHARS:
-            raise ValueError(f"the name of a tenant or stream must have at most {MAX_NAME_CHARS} characters, got {num_chars}")
+            raise ValueError(
+                f"the name of a tenant or stream must have at most {MAX_NAME_CHARS} characters, got"
+                f" {num_chars}"
+            )
 
     @property
     def timeout_s(self) -> float:
@@ -138,7 +186,10 @@ class Submit(Tagged, kw_only=True):
 
 
 class Cancel(Tagged, kw_only=True, omit_defaults=True):
-    """Nobody waits for this Submit or Work any more. The receiver stops working on it, tells its upstream nodes, and does not reply."""
+    """Nobody waits for this Submit or Work any more.
+
+    The receiver stops working on it, tells its upstream nodes, and does not reply.
+    """
 
     request_id: RequestId
     client: int = 0
@@ -160,51 +211,89 @@ class Refused(Tagged, kw_only=True):
 
 
 class Work(Tagged, kw_only=True, omit_defaults=True):
-    """A node to the upstream node: continue this request at `stage`. The tensors of that cut follow."""
+    """A node to the upstream node: continue this request at `stage`.
+
+    The tensors of that cut follow.
+    """
 
     request_id: RequestId
     decision: Decision
     stage: int
     budget_s: NotNegative
-    """Time from the arrival of this message until the response must leave, so that it meets the request's deadline."""
+    """Time from the arrival of this message until the response must leave, so that it meets the
+    request's deadline.
+    """
     tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
     """Always compute the response: no node uses or fills a cache or filter for this request."""
     client: int = 0
-    """The sender's number of the client whose request it is. Sender, client and request id together identify a request; answers
-    repeat the last two."""
+    """The sender's number of the client whose request it is.
+
+    Sender, client and request id together identify a request; answers
+    repeat the last two.
+    """
     version: Version = ""
-    """The sender's version of the model. A node with another refuses. Only generators of load leave it empty."""
+    """The sender's version of the model.
+
+    A node with another refuses. Only generators of load leave it empty.
+    """
     attempt: int = 0
-    """How often the sender has given up on work with this id. Answers repeat it, so that a late response matches no later request."""
+    """How often the sender has given up on work with this id.
+
+    Answers repeat it, so that a late response matches no later request.
+    """
     wants_objects: WantsObjects = False
-    """Whether to return a detector's objects in place of its tensors. The node that computes the last stage finds them."""
+    """Whether to return a detector's objects in place of its tensors.
+
+    The node that computes the last stage finds them.
+    """
     grace_s: NotNegative = 0.0
-    """Time after the budget for which a response is still wanted, as late work; 0 for a hard deadline."""
+    """Time after the budget for which a response is still wanted, as late work.
+
+    It is 0 for a hard deadline.
+    """
     is_late: bool = False
-    """Whether the request cannot meet its SLO any more. It then gives way to all other work, and the budget ends at its timeout."""
+    """Whether the request cannot meet its SLO any more.
+
+    It then gives way to all other work, and the budget ends at its timeout.
+    """
     keeps_place: bool = False
-    """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
+    """Whether requests with earlier deadlines may not overtake it.
+
+    Urgent audits and emulated background load set it.
+    """
     deadline_s: NotNegative = 0.0
-    """The time that the request had at first, which tells urgent requests from patient ones; 0 if it is unknown."""
+    """The time that the request had at first, which tells urgent requests from patient ones.
+
+    It is 0 if it is unknown.
+    """
     member: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
-    """From an edge to its cloud: the device that the edge has authenticated, for a fair share there too."""
+    """From an edge to its cloud: the device that the edge has authenticated, for a fair share there
+    too.
+    """
     due_at_s: Finite | None = None
     """The end of the budget on the receiver's clock, which the sender knows from receipts.
-    It replaces `budget_s`, because it stays right however long this message takes."""
+    It replaces `budget_s`, because it stays right however long this message takes.
+    """
     omitted: OmittedOutputs = ()
     """As in Submit."""
 
 
 class Ack(Tagged, kw_only=True):
-    """A payload of a training job has arrived completely. The sender measures the link's rate with it."""
+    """A payload of a training job has arrived completely.
+
+    The sender measures the link's rate with it.
+    """
 
     request_id: int
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True):
-    """A server's state, and its delayed acknowledgements of Work. Each Result, Failure and Pong to a node carries one."""
+    """A server's state, and its delayed acknowledgements of Work.
+
+    Each Result, Failure and Pong to a node carries one.
+    """
 
     at_s: Finite
     """The server's clock. Only differences between its values are used."""
@@ -213,7 +302,9 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
     slowdown: NotNegative = msgspec.field(name="pace")
     """As in NodeTelemetry, like the two fields before it."""
     arrivals: tuple[tuple[int, NotNegative], ...] = ()
-    """For each Work since the last receipt: the sender's local id of it, and how long ago it arrived."""
+    """For each Work since the last receipt: the sender's local id of it, and how long ago it
+    arrived.
+    """
     capacities: dict[Version, CapacityReport] = {}
 
 
@@ -271,7 +362,10 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     """The parts of a request's latency. They do not overlap, and `total_s()` is the latency."""
 
     client_s: float = 0.0
-    """From the intended arrival until the client sends the request. The live environment adds the way to the device and back."""
+    """From the intended arrival until the client sends the request.
+
+    The live environment adds the way to the device and back.
+    """
     preprocess_s: float = 0.0
     """Checking the input before the decision."""
     decision_s: float = 0.0
@@ -282,7 +376,9 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     codec_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Decoding received tensors and encoding sent ones, per tier."""
     serialise_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Handling messages: from the end of the computation until the link has the message, and handling the response, per tier."""
+    """Handling messages: from the end of the computation until the link has the message, and
+    handling the response, per tier.
+    """
     transfer_s: tuple[float, float] = (0.0, 0.0)
     """On the uplink and on the wan, in both directions, waiting for the link included."""
     postprocess_s: float = 0.0
@@ -316,7 +412,10 @@ class Outcome(Tagged, kw_only=True):
     decision: Decision | None = None
     decided_by: DecidedBy = "nobody"
     latency_s: NotNegative = 0.0
-    """From the intended arrival until the response or the failure. The way between client and device counts only as in `client_s`."""
+    """From the intended arrival until the response or the failure.
+
+    The way between client and device counts only as in `client_s`.
+    """
     deadline_s: NotNegative = 0.0
     breakdown: Breakdown = Breakdown()
     exit: int | None = None
@@ -333,7 +432,9 @@ class Outcome(Tagged, kw_only=True):
     down_bytes: tuple[int, int] = (0, 0)
     """Bytes sent down over the uplink and over the wan, headers included."""
     leakage: float = 0.0
-    """Privacy leakage of the data that left the device: 1 for the raw input, 0 for nothing, else as profiled."""
+    """Privacy leakage of the data that left the device: 1 for the raw input, 0 for nothing, else as
+    profiled.
+    """
     memory_bytes: tuple[int, int, int] = (0, 0, 0)
     """Latest reported peak resident set size per tier."""
     reused: Reused = "no"
@@ -343,11 +444,17 @@ class Outcome(Tagged, kw_only=True):
     tenant: str = ""
     """The tenant that the request named; empty: the nodes' first tenant."""
     batch: tuple[int, int, int] = (0, 0, 0)
-    """Size of the batch that the request was computed in, per tier; 0 where nothing was computed."""
+    """Size of the batch that the request was computed in, per tier; 0 where nothing was computed.
+    """
     first_decision: Decision | None = None
-    """The decision that `decision` replaced, because an upstream node was lost or its response was overdue."""
+    """The decision that `decision` replaced, because an upstream node was lost or its response was
+    overdue.
+    """
     next_version: Version = ""
-    """The version of the model for the client's next request; empty if the version stays the same."""
+    """The version of the model for the client's next request.
+
+    It is empty if the version stays the same.
+    """
     route: str = ""
     """The edge to which `decision` sent the request; empty for none."""
     next_deadline_s: NotNegative = 0.0
@@ -355,6 +462,9 @@ class Outcome(Tagged, kw_only=True):
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
     losses: str = ""
-    """The lossy techniques that produced the response, such as "int8, exit 0", "int8, cascade" or "cache-similar"; empty if it is exact.
+    """The lossy techniques that produced the response, such as "int8, exit 0", "int8, cascade" or
+    "cache-similar".
 
-    In a cascade, `decision` is the step that has answered."""
+    It is empty if it is exact.
+    In a cascade, `decision` is the step that has answered.
+    """

@@ -1,4 +1,6 @@
-"""Messages about routes for the status and the dashboard: the report of one device, and the map of all devices."""
+"""Messages about routes for the status and the dashboard: the report of one device, and the map of
+all devices.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,9 @@ class MappedEdge(msgspec.Struct, frozen=True, kw_only=True):
     """An edge as all devices see it."""
 
     seen: RouteReport
-    """The best state, the median figures of the devices that see this state, and the requests of all."""
+    """The best state, the median figures of the devices that see this state, and the requests of
+    all.
+    """
     speed: NotNegative
     """The speed of one core, relative to the fastest edge; 0 if it is unknown."""
     num_devices: Count
@@ -59,7 +63,10 @@ class MappedDevices(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RouteMap(msgspec.Struct, frozen=True, kw_only=True):
-    """Which devices use which edges. If there are too many edges or groups, only those with the most devices are listed."""
+    """Which devices use which edges.
+
+    If there are too many edges or groups, only those with the most devices are listed.
+    """
 
     edges: tuple[MappedEdge, ...] = ()
     groups: tuple[MappedDevices, ...] = ()

@@ -1,10 +1,12 @@
 """Messages of secure aggregation: the server learns only the sum of the clients' updates.
 
-Four calls and their replies:  Masking ► MaskKeys,  KeyBook ► KeyShares,  Round ► Contribution (masked),  Survivors ► Revealed
+Four calls and their replies:  Masking ► MaskKeys,  KeyBook ► KeyShares,  Round ► Contribution
+(masked),  Survivors ► Revealed
 
-Each client adds random masks to its update. Those that it derives from its `mask` key and another client's cancel in the sum. One more
-comes from its own seed. It splits that key and that seed into secret shares, and seals each share for one other client, with the `seal`
-keys. At the end, the clients reveal the shares with which the server removes the masks that have not cancelled.
+Each client adds random masks to its update. Those that it derives from its `mask` key and another
+client's cancel in the sum. One more comes from its own seed. It splits that key and that seed into
+secret shares, and seals each share for one other client, with the `seal` keys. At the end, the
+clients reveal the shares with which the server removes the masks that have not cancelled.
 runtime/training/secure/ does all this, and this module has only the messages.
 
 Clients have numbers 1..num_clients in each round, in the order in which they were drawn.
@@ -32,13 +34,24 @@ class Masking(Tagged, kw_only=True):
     threshold: int
     """Fewest clients that can unmask a sum, and fewest updates in a sum that is unmasked."""
     weight: float
-    """Weight of the client's update in the sum, in (0, 1]: its examples divided by those of the largest client."""
+    """Weight of the client's update in the sum, in (0, 1]: its examples divided by those of the
+    largest client.
+    """
 
     def __post_init__(self) -> None:
-        if not 1 <= self.number <= self.num_clients or not self.num_clients // 2 < self.threshold <= self.num_clients:
-            raise ValueError(f"expected number in 1..num_clients and threshold above half of num_clients, got {self}")
+        if (
+            not 1 <= self.number <= self.num_clients
+            or not self.num_clients // 2 < self.threshold <= self.num_clients
+        ):
+            raise ValueError(
+                "expected number in 1..num_clients and threshold above half of num_clients, got"
+                f" {self}"
+            )
         if self.threshold < MIN_HIDDEN:
-            raise ValueError(f"expected threshold >= {MIN_HIDDEN}, because smaller sums reveal updates, got {self.threshold}")
+            raise ValueError(
+                f"expected threshold >= {MIN_HIDDEN}, because smaller sums reveal updates, got"
+                f" {self.threshold}"
+            )
         if not 0.0 < self.weight <= 1.0:
             raise ValueError(f"expected weight in (0, 1], got {self.weight}")
 
@@ -64,7 +77,9 @@ class KeyBook(Tagged, kw_only=True):
 
 
 class KeyShares(Tagged, kw_only=True):
-    """Client to server: shares of its secrets for the other clients, each encrypted for its receiver."""
+    """Client to server: shares of its secrets for the other clients, each encrypted for its
+    receiver.
+    """
 
     sealed: dict[int, bytes]
 
@@ -77,7 +92,11 @@ class Survivors(Tagged, kw_only=True):
 
 
 class Revealed(Tagged, kw_only=True):
-    """Client to server: one share for each other client: of its own seed if its update arrived, else of its mask key. Never both."""
+    """Client to server: one share for each other client: of its own seed if its update arrived,
+    else of its mask key.
+
+    Never both.
+    """
 
     mask_keys: dict[int, bytes]
     own_seeds: dict[int, bytes]

@@ -32,19 +32,22 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     """The hosts under which others may reach a server, the most likely first, and its port."""
 
     hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
-    """Empty if it runs on the controller's host.  Each machine then uses the name by which it reaches the controller."""
+    """Empty if it runs on the controller's host.
+
+    Each machine then uses the name by which it reaches the controller.
+    """
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
 class JoinQuery(Tagged, kw_only=True):
-    """Asks to admit a machine's own key.  The same question again gets the same reply."""
+    """Asks to admit a machine's own key. The same question again gets the same reply."""
 
     request_id: int
     name: MachineName
-    """The requested name.  A number is appended if another machine already has it."""
+    """The requested name. A number is appended if another machine already has it."""
     key: PublicKey
     proof: Annotated[str, msgspec.Meta(max_length=128)]
-    """The token's public key, signed with `key`.  So nobody can claim the key of another."""
+    """The token's public key, signed with `key`. So nobody can claim the key of another."""
 
 
 class MembershipQuery(Tagged, kw_only=True):
@@ -54,9 +57,15 @@ class MembershipQuery(Tagged, kw_only=True):
     place: Place | None = None
     """For a server: the hosts and the port at which it can be reached."""
     is_exact: bool = False
-    """Whether the server's operator has named its host.  If not, the controller lists the query's source address first."""
+    """Whether the server's operator has named its host.
+
+    If not, the controller lists the query's source address first.
+    """
     number: Count | None = None
-    """The number of the membership that a running node has.  None: a command asks, and wants only one reply."""
+    """The number of the membership that a running node has.
+
+    None: a command asks, and wants only one reply.
+    """
     is_leaving: bool = False
     """Whether the sender, an ephemeral member, has stopped and gives up its membership."""
 
@@ -103,7 +112,9 @@ class Membership(Tagged, kw_only=True):
 
 
 class DeviceCall(Tagged, kw_only=True):
-    """An order from a command on the controller's host to a device, such as to play an episode.  The controller passes it on.
+    """An order from a command on the controller's host to a device, such as to play an episode.
+
+    The controller passes it on.
 
     A part of the encoded order follows, as a tensor of bytes (drlctl/site/devices.py).
     """
@@ -117,7 +128,7 @@ class DeviceCall(Tagged, kw_only=True):
 
 
 class DeviceReply(Tagged, kw_only=True, tag="DeviceAnswer"):
-    """The reply to a DeviceCall.  Without an error, the result follows as a tensor of bytes."""
+    """The reply to a DeviceCall. Without an error, the result follows as a tensor of bytes."""
 
     request_id: int
     error: str = ""

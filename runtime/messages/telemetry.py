@@ -1,9 +1,10 @@
 """Reports of nodes and links, and the observation that a policy decides on.
 
-A request can go from the device over the uplink to an edge server, and from there over the wan to the cloud.  Each node describes itself in
-a `NodeTelemetry`, and servers send it down with their responses to heartbeats.  The device combines these reports with its own measurements
-into views: a `NodeView` for each node, a `LinkView` for each link, and a `RouteView` for each edge that it can use.
-For each request, it puts the views into an `Observation`.  Start reading there, at the end.
+A request can go from the device over the uplink to an edge server, and from there over the wan to
+the cloud. Each node describes itself in a `NodeTelemetry`, and servers send it down with their
+responses to heartbeats. The device combines these reports with its own measurements into views: a
+`NodeView` for each node, a `LinkView` for each link, and a `RouteView` for each edge that it can
+use. For each request, it puts the views into an `Observation`. Start reading there, at the end.
 """
 
 from __future__ import annotations
@@ -12,18 +13,34 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, LossLevel, Name, NotNegative, Tagged, Tier, Version
+from drlctl.runtime.messages.common import (
+    AtLeastOne,
+    Count,
+    Finite,
+    Fraction,
+    LossLevel,
+    Name,
+    NotNegative,
+    Tagged,
+    Tier,
+    Version,
+)
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
-"""The defaults of `Observation.contention` (edge, wan, cloud) and of `Observation.prices` (miss, byte, joule)."""
+"""The defaults of `Observation.contention` (edge, wan, cloud) and of `Observation.prices` (miss,
+byte, joule).
+"""
 MAX_PRICE = 1e6
 Price = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_PRICE)]
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""
 MAX_STAGE_PERCENT = 10_000
-StagePercents = Annotated[tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_STAGE_PERCENT)], ...], msgspec.Meta(max_length=256)]
+StagePercents = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_STAGE_PERCENT)], ...],
+    msgspec.Meta(max_length=256),
+]
 
 
 def limit_slowdown(slowdown: float) -> float:
@@ -32,24 +49,40 @@ def limit_slowdown(slowdown: float) -> float:
 
 
 class Speed(msgspec.Struct, frozen=True, array_like=True):
-    """The speed of a node for one version of a model, for a request that is alone there.  The default is the reference."""
+    """The speed of a node for one version of a model, for a request that is alone there.
 
-    slowdowns: Annotated[tuple[tuple[Name, Slowdown], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
-    """(variant, slowdown of its stages) for each variant that was measured, the full model first."""
+    The default is the reference.
+    """
+
+    slowdowns: Annotated[
+        tuple[tuple[Name, Slowdown], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)
+    ] = ()
+    """(variant, slowdown of its stages) for each variant that was measured, the full model first.
+    """
     decoding: Slowdown = 1.0
     """Slowdown of decoding image files, which a GPU does not help with."""
     speedup: Annotated[float, msgspec.Meta(ge=1.0, le=MAX_SLOWDOWN)] = 1.0
-    """Gain from several threads.  Stages take this many times as long beside other requests."""
-    stage_percents: Annotated[tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
-    """(variant, slowdown of each stage in percent of the variant's).  They are whole numbers, so that heartbeats stay small."""
+    """Gain from several threads. Stages take this many times as long beside other requests."""
+    stage_percents: Annotated[
+        tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)
+    ] = ()
+    """(variant, slowdown of each stage in percent of the variant's).
+
+    They are whole numbers, so that heartbeats stay small.
+    """
     parts_factor: Slowdown = 1.0
-    """Extra slowdown of partial segments of the full model, because a backend computes only the whole model."""
+    """Extra slowdown of partial segments of the full model, because a backend computes only the
+    whole model.
+    """
     max_batch: AtLeastOne = 1
     """The largest batch that is worth forming (runtime/inference/batch_cost.py)."""
     fixed_fraction: Fraction = 0.0
     """The share of the full model's time that a batch pays only once."""
     absent: Annotated[tuple[Name, ...], msgspec.Meta(max_length=256)] = ()
-    """The variants that do not fit the node's memory.  Without the full model, the first of `slowdowns` stands in for it."""
+    """The variants that do not fit the node's memory.
+
+    Without the full model, the first of `slowdowns` stands in for it.
+    """
 
     @property
     def slowdown(self) -> float:
@@ -59,19 +92,28 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
         return 1.0
 
     def get_slowdown(self, variant: str) -> float:
-        """The slowdown of a variant.  One that was not measured counts as the full model, and an absent one as hopelessly slow."""
+        """The slowdown of a variant.
+
+        One that was not measured counts as the full model, and an absent one as hopelessly slow.
+        """
         if variant in self.absent:
             return MAX_SLOWDOWN
         return dict(self.slowdowns).get(variant, self.slowdown)
 
     def find_parts_factor(self, variant: str, is_whole: bool) -> float:
-        """The further factor on the time of a segment. `is_whole`: whether it has all stages, and no early exit."""
+        """The further factor on the time of a segment.
+
+        `is_whole`: whether it has all stages, and no early exit.
+        """
         if not is_whole and self.slowdowns and variant == self.slowdowns[0][0]:
             return self.parts_factor
         return 1.0
 
     def list_stage_slowdowns(self, variant: str, num_stages: int) -> list[float]:
-        """The slowdown of each stage, and of the head that follows it.  Stages that were not measured have that of the variant."""
+        """The slowdown of each stage, and of the head that follows it.
+
+        Stages that were not measured have that of the variant.
+        """
         percents = dict(self.stage_percents).get(variant, ())
         if len(percents) != num_stages:
             percents = (100,) * num_stages
@@ -106,35 +148,52 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
 
     tier: Tier
     backlog_s: NotNegative = 0.0
-    """Expected seconds until a further job would start. With one core, that is when all accepted work is computed."""
+    """Expected seconds until a further job would start.
+
+    With one core, that is when all accepted work is computed.
+    """
     num_waiting: int = 0
     memory_bytes: int = 0
     """Peak resident set size of the process."""
     age_s: NotNegative = 0.0
-    """Age of this report when it was sent: 0 from the node itself, more from a node that passes it on."""
+    """Age of this report when it was sent: 0 from the node itself, more from a node that passes it
+    on.
+    """
     num_overruns: int = 0
     """Emulated computations for which the host took longer than the emulated tier would have."""
     tenants: tuple[TenantBacklog, ...] = ()
     """The queue by tenant; empty on nodes with a single tenant."""
     slowdown: NotNegative = msgspec.field(name="pace", default=0.0)
-    """Recent duration of computations relative to the expected one; 0 if unknown (runtime/core/admission.py)."""
+    """Recent duration of computations relative to the expected one.
+
+    It is 0 if unknown (runtime/core/admission.py).
+    """
     versions: dict[str, Version] = {}
     """Model -> its version on this node."""
     cores: AtLeastOne = 1
     """Requests that it computes at the same time."""
     speeds: dict[Version, Speed] = {}
-    """Version of a model -> the node's speed, once it is measured (runtime/node/workers/speed_meter.py)."""
+    """Version of a model -> the node's speed, once it is measured
+    (runtime/node/workers/speed_meter.py).
+    """
     other_versions: tuple[Version, ...] = ()
     """Model versions that the node holds during a rollout, in addition to `versions`."""
     mean_jobs: NotNegative = 0.0
-    """Recent mean number of jobs of the downstream nodes that waited or ran there (runtime/core/peers/contention.py)."""
+    """Recent mean number of jobs of the downstream nodes that waited or ran there
+    (runtime/core/peers/contention.py).
+    """
     time_factor: Slowdown = 1.0
-    """Emulation: the node's computations take this many times as long as on its tier's usual machine, which `speeds` describes."""
+    """Emulation: the node's computations take this many times as long as on its tier's usual
+    machine, which `speeds` describes.
+    """
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
     max_batch: AtLeastOne = 1
     capacities: dict[Version, CapacityReport] = {}
-    """Empty from a machine with fixed times. `slowdown`, `cores` and the batch fields describe the first model."""
+    """Empty from a machine with fixed times.
+
+    `slowdown`, `cores` and the batch fields describe the first model.
+    """
     is_sick: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether it has failed its self-test. It computes nothing then, but still forwards work.
 
@@ -145,7 +204,9 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         """The node's capacity for a version of a model."""
         if version in self.capacities:
             return self.capacities[version]
-        return CapacityReport(self.slowdown, self.max_batch / self.batch_gain, self.cores * self.max_batch)
+        return CapacityReport(
+            self.slowdown, self.max_batch / self.batch_gain, self.cores * self.max_batch
+        )
 
     def get_slowdown(self, version: str) -> float | None:
         """The slowdown of the full model in this version; None if it has not been measured."""
@@ -154,7 +215,9 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     def compute_time_factor(self, other: NodeTelemetry, version: str) -> float:
-        """How many times as long its computations take as on the usual machine that `other` reports."""
+        """How many times as long its computations take as on the usual machine that `other`
+        reports.
+        """
         own, usual = self.get_slowdown(version), other.get_slowdown(version)
         if own and usual:
             return self.time_factor * own / usual
@@ -166,7 +229,9 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         for model, version in self.versions.items():
             speed = self.speeds.get(version)
             if speed is not None and speed.absent:
-                held = "/".join(variant for variant, _ in speed.slowdowns if variant not in speed.absent)
+                held = "/".join(
+                    variant for variant, _ in speed.slowdowns if variant not in speed.absent
+                )
                 gaps.append(f"runs {model} only as {held}" if held else f"cannot run {model}")
         return gaps
 
@@ -179,7 +244,9 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """A node as the device sees it at a decision."""
 
     backlog_s: NotNegative
-    """The reported backlog, plus this device's requests that are on their way to the node or will be sent there first."""
+    """The reported backlog, plus this device's requests that are on their way to the node or will
+    be sent there first.
+    """
     num_waiting: int
     num_own: int
     """Unfinished requests of this device whose decisions give the node something to compute."""
@@ -187,7 +254,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """Age of the report, which comes with heartbeats and replies; 0 for the device itself."""
     reachable: bool = True
     time_factor: NotNegative = 1.0
-    """Its computations take this many times as long as the policy's cost model says for its tier."""
+    """Its computations take this many times as long as the policy's cost model says for its tier.
+    """
     cores: Count = 0
     """Requests that it computes at the same time; 0: as in the cost model."""
     batch_gain: Slowdown = 1.0
@@ -202,11 +270,15 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     delay_s: NotNegative
     """Estimated one-way delay of a small message."""
     outstanding_bytes: NotNegative
-    """Bytes that decisions send over this link and that have not left yet, by the estimated rate."""
+    """Bytes that decisions send over this link and that have not left yet, by the estimated rate.
+    """
     age_s: NotNegative
     """Time since the last measurement of the rate."""
     overdue_s: NotNegative = 0.0
-    """How late the next acknowledgement is, by the estimated rate and delay. It is the first sign that the rate has dropped."""
+    """How late the next acknowledgement is, by the estimated rate and delay.
+
+    It is the first sign that the rate has dropped.
+    """
     mean_jobs: NotNegative = 0.0
     """For a wan: recent mean number of requests that waited for the link or were being sent."""
     response_bytes: NotNegative = msgspec.field(name="answer_bytes", default=0.0)
@@ -215,7 +287,10 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     """The measured sending time of the recent large responses."""
 
     def expect_response_s(self, num_bytes: float) -> float:
-        """The sending time of a response. It is at most twice the measured one, so that a much larger response is tried and measured."""
+        """The sending time of a response.
+
+        It is at most twice the measured one, so that a much larger response is tried and measured.
+        """
         return self.response_s * min(num_bytes / max(self.response_bytes, 1.0), 2.0)
 
 
@@ -229,20 +304,26 @@ class RouteView(msgspec.Struct, frozen=True, kw_only=True):
     uplink: LinkView
     wan: LinkView
     neighbours_load: NotNegative = 0.0
-    """Seconds of work per second and core that others offered to the edge between two heartbeats."""
+    """Seconds of work per second and core that others offered to the edge between two heartbeats.
+    """
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     num_other_devices: Count = 0
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
-    """Moving averages over the device's last 32 or so requests, this one included (runtime/core/reports/trends.py)."""
+    """Moving averages over the device's last 32 or so requests, this one included
+    (runtime/core/reports/trends.py).
+    """
 
     num_requests: Count = 0
     """Requests so far; 0 if the trends are unknown."""
     gap_s: NotNegative = 0.0
     """Time between two requests."""
     recent_gap_s: NotNegative = 0.0
-    """Time between two requests, over the last four or so. It is shorter than `gap_s` when a burst begins."""
+    """Time between two requests, over the last four or so.
+
+    It is shorter than `gap_s` when a burst begins.
+    """
     uplink_bytes_per_s: NotNegative = 0.0
     uplink_spread: Fraction = 0.0
     """How much the uplink's rate varies: |rate - mean| / (rate + mean)."""
@@ -263,25 +344,41 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     since_s: NotNegative
     """Time since the device received the weights of the current round."""
     last_round_s: NotNegative
-    """Duration of the previous round, from its weights to the current ones; 0 in the first round."""
+    """Duration of the previous round, from its weights to the current ones.
+
+    It is 0 in the first round.
+    """
     loss: Finite
     """Test loss of the current global weights."""
     loss_drop: Finite
     """Decrease of that loss since the previous weights; 0 in the first round."""
     drift: Fraction = 0.0
-    """Client drift of the previous round, 0..1 (runtime/training/aggregation/drift.py); 0 if the server does not measure it."""
+    """Client drift of the previous round, 0..1 (runtime/training/aggregation/drift.py).
+
+    It is 0 if the server does not measure it.
+    """
     outstanding_bytes: NotNegative
-    """Bytes of the device's update that are not acknowledged yet. They count in the uplink's outstanding bytes too."""
+    """Bytes of the device's update that are not acknowledged yet.
+
+    They count in the uplink's outstanding bytes too.
+    """
     tau_due: bool
-    """Whether a round has begun, or a second has passed, since the last decision that set tau. A new tau applies to the coming round."""
+    """Whether a round has begun, or a second has passed, since the last decision that set tau.
+
+    A new tau applies to the coming round.
+    """
 
     def __post_init__(self) -> None:
         if self.num_steps > self.tau:
-            raise ValueError(f"num_steps must be at most tau, got {self.num_steps} steps of {self.tau}")
+            raise ValueError(
+                f"num_steps must be at most tau, got {self.num_steps} steps of {self.tau}"
+            )
 
 
 class Observation(Tagged, kw_only=True):
-    """Everything that a policy may use to decide one request. envs/features turns it into the arrays that an agent sees."""
+    """Everything that a policy may use to decide one request. envs/features turns it into the
+    arrays that an agent sees.
+    """
 
     request_id: int
     """The device's own id of the request, which Decided and Refused repeat."""
@@ -293,30 +390,46 @@ class Observation(Tagged, kw_only=True):
     num_in_flight: int
     """Other unfinished requests of this device."""
     arrival_rate_per_s: NotNegative
-    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/core/reports/trends.py)."""
+    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S`
+    (runtime/core/reports/trends.py).
+    """
     nodes: tuple[NodeView, NodeView, NodeView]
     """device, edge, cloud"""
     links: tuple[LinkView, LinkView]
     """uplink (device to edge), wan (edge to cloud)"""
     neighbours_load: NotNegative = 0.0
-    """Seconds of work per second and core that others offered to the edge between two heartbeats. Above 1 its queue grows."""
+    """Seconds of work per second and core that others offered to the edge between two heartbeats.
+
+    Above 1 its queue grows.
+    """
     radio_idle_s: NotNegative = 0.0
-    """Time since the radio last transmitted a request or a response; 0 if it has neither promotion nor tail (runtime/energy/radio.py)."""
+    """Time since the radio last transmitted a request or a response.
+
+    It is 0 if it has neither promotion nor tail (runtime/energy/radio.py).
+    """
     trends: Trends = Trends()
     file_bytes: Count = 0
     """Size of the input if it is an image file; 0 if it is tensors."""
     max_similarity: Fraction = 1.0
-    """Largest SSIM between the image and its reconstruction from the data that leave the device. Decisions must not exceed it."""
+    """Largest SSIM between the image and its reconstruction from the data that leave the device.
+
+    Decisions must not exceed it.
+    """
     job: JobView | None = None
     """The training job that runs alongside inference; None if there is none."""
     version: Version = ""
     """The device's version of the model."""
     tensor_bytes: Count = 0
-    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that takes image files too; else 0."""
+    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that
+    takes image files too; else 0.
+    """
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     """Jobs of other devices on edge, wan and cloud (runtime/core/peers/contention.py)."""
     route: str = ""
-    """The edge that the device's routing has chosen (runtime/core/routes.py). The fields above are those of this route."""
+    """The edge that the device's routing has chosen (runtime/core/routes.py).
+
+    The fields above are those of this route.
+    """
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
@@ -324,12 +437,19 @@ class Observation(Tagged, kw_only=True):
     response_bytes: Count = msgspec.field(name="answer_bytes", default=0)
     """Expected size of a server's response."""
     prices: tuple[Price, Price, Price] = NO_PRICES
-    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/core/accounts.py)."""
+    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the
+    cost of a miss (runtime/core/accounts.py).
+    """
     input_scale: NotNegative = 1.0
-    """Size of the input relative to the model's typical one. Compute times and tensor sizes are assumed to be proportional to it."""
+    """Size of the input relative to the model's typical one.
+
+    Compute times and tensor sizes are assumed to be proportional to it.
+    """
     waited_s: NotNegative = 0.0
     """Time since the request's arrival."""
     max_loss: LossLevel = LossLevel.DEGRADED
-    """0 if the caller demands an exact response, 1 while `lossy.max_share` is used up, and otherwise 2."""
+    """0 if the caller demands an exact response, 1 while `lossy.max_share` is used up, and
+    otherwise 2.
+    """
     pressure: Fraction = 0.0
     """On a site that may degrade: the highest `CapacityReport.pressure` of the route's servers."""

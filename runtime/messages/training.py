@@ -6,9 +6,10 @@ aggregator ──Call───► client ──Reply──► aggregator        
 session ──FitInvite─► edge ──► devices ──Enrolment──► session    for devices that the session cannot reach
 session ──FitQuery──► server ──FitReport──► session              progress
 
-Split and centralised training have further calls (raw_training_data.py), and large weights travel in parts (weights.py).
-The session is the process that starts and follows the job, such as `drlctl fit`. In shapes, P is the number of values that each round
-sends, and F that of the frozen ones.
+Split and centralised training have further calls (raw_training_data.py), and large weights travel
+in parts (weights.py). The session is the process that starts and follows the job, such as
+`drlctl fit`. In shapes, P is the number of values that each round sends, and F that of the frozen
+ones.
 """
 
 from __future__ import annotations
@@ -17,40 +18,68 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Positive, Tagged
+from drlctl.runtime.messages.common import (
+    AtLeastOne,
+    Count,
+    Finite,
+    Fraction,
+    Name,
+    NotNegative,
+    Positive,
+    Tagged,
+)
 from drlctl.runtime.messages.computation_aware import AirCost
 from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Wanted
-from drlctl.runtime.messages.secure_aggregation import KeyBook, KeyShares, Masking, MaskKeys, Revealed, Survivors
+from drlctl.runtime.messages.secure_aggregation import (
+    KeyBook,
+    KeyShares,
+    Masking,
+    MaskKeys,
+    Revealed,
+    Survivors,
+)
 from drlctl.runtime.messages.training_job import FitJob
 from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery
 
 Role = Literal["root", "aggregator", "relay", "server", "client", "observer", "peer"]
-"""A node's role in a job. `root`: the server above all clients. `aggregator`: an edge that averages its clients' updates.
-`relay`: a node that forwards messages. `server`: an edge that computes the stages behind the cut in split training. Jobs without a
-server have `peer`s that train and an `observer` that evaluates them."""
+"""A node's role in a job.
+
+`root`: the server above all clients. `aggregator`: an edge that averages its clients' updates.
+`relay`: a node that forwards messages. `server`: an edge that computes the stages behind the cut in
+split training. Jobs without a server have `peer`s that train and an `observer` that evaluates them.
+"""
 
 MAX_DIGEST_CHARS = 64
 """Length of a SHA-256 in hexadecimal digits."""
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
 Scoring = Literal["no", "first", "only", "compare"]
-"""Whether a client measures a round's weights on its held-back data: before its local steps, or in their place.
-`compare` ends a job: the round has the job's first weights, and the client compares them with those that it has measured last."""
+"""Whether a client measures a round's weights on its held-back data: before its local steps, or in
+their place. `compare` ends a job: the round has the job's first weights, and the client compares
+them with those that it has measured last.
+"""
 Outcomes = tuple[Count, Count, Count, Count]
-"""Held-back examples that get the right reply from: neither version, only the new one, only the old one, both."""
+"""Held-back examples that get the right reply from: neither version, only the new one, only the old
+one, both.
+"""
 
 
 # ---------------------------------------------------------------- session and nodes
 
 
 class FitStart(Tagged, kw_only=True):
-    """Session to node: take part in this job, also after a restart. A node that takes part already only answers."""
+    """Session to node: take part in this job, also after a restart.
+
+    A node that takes part already only answers.
+    """
 
     request_id: int
     job: FitJob
     role: Role
     clients: tuple[str, ...] = ()
-    """Names of the clients whose updates a `root` or an `aggregator` waits for, or whose tasks a `client` may repeat."""
+    """Names of the clients whose updates a `root` or an `aggregator` waits for, or whose tasks a
+    `client` may repeat.
+    """
     client: int = -1
     """Index of a client's part of the data."""
 
@@ -62,11 +91,15 @@ class FitReady(Tagged, kw_only=True):
     num_examples: int
     num_parameters: int
     resumed_round: int = 0
-    """Rounds that the job has completed already: before this start, or in an earlier run whose state the node has saved."""
+    """Rounds that the job has completed already: before this start, or in an earlier run whose
+    state the node has saved.
+    """
     num_held_back: Count = 0
     """Number of examples that a client with its own data holds back to measure accuracy."""
     classes: bytes = b""
-    """One bit for each class of the job: whether a client with its own data trains on examples of that class."""
+    """One bit for each class of the job: whether a client with its own data trains on examples of
+    that class.
+    """
     hardware: Annotated[str, msgspec.Meta(max_length=100)] = ""
     """The client's training hardware: `4 cores`, or the name of a GPU."""
     left_out: list[str] = []
@@ -74,15 +107,19 @@ class FitReady(Tagged, kw_only=True):
 
 
 class FitInvite(Tagged, kw_only=True):
-    """Session to edge, and edge to its devices: a trainer asks these devices to train on their own data.
+    """Session to edge, and edge to its devices: a trainer asks these devices to train on their own
+    data.
 
-    The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats it, so devices may come at any time.
+    The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats
+    it, so devices may come at any time.
     """
 
     request_id: int
     job: str
     terms: bytes
-    """The job, its clients and the time, as the trainer has signed them (runtime/training/common/invitations.py)."""
+    """The job, its clients and the time, as the trainer has signed them
+    (runtime/training/common/invitations.py).
+    """
     key: Annotated[str, msgspec.Meta(max_length=64)] = ""
     signature: Annotated[str, msgspec.Meta(max_length=128)] = ""
 
@@ -133,18 +170,24 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     def __post_init__(self) -> None:
         if self.num_right > self.num_examples:
-            raise ValueError(f"expected at most {self.num_examples} right replies, got {self.num_right}")
+            raise ValueError(
+                f"expected at most {self.num_examples} right replies, got {self.num_right}"
+            )
 
 
 class VersionOutcomes(msgspec.Struct, frozen=True):
     """How an old and a new version answer the same held-back examples."""
 
     by_class: list[Outcomes]
-    """In the order of the job's classes, over all clients. Zeros if too few have answered for secure aggregation."""
+    """In the order of the job's classes, over all clients.
+
+    Zeros if too few have answered for secure aggregation.
+    """
     by_client: dict[str, Outcomes] = {}
     worst_without: list[tuple[Count, Outcomes]] | None = None
     """For each client in `by_client`, sorted by name: the index of the class that does worst at all
-    other clients, and its outcomes there. None if the server has only the sums of the classes."""
+    other clients, and its outcomes there. None if the server has only the sums of the classes.
+    """
     scarce: bytes = b""
     """One bit for each class: whether it has too few examples without some client."""
     silent: list[Name] = []
@@ -157,8 +200,11 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     round: int
     tau: int
     at_s: float
-    """When the new weights were ready, since the start of the job, interruptions excluded. Their evaluation follows during the next
-    round."""
+    """When the new weights were ready, since the start of the job, interruptions excluded.
+
+    Their evaluation follows during the next
+    round.
+    """
     clients: tuple[str, ...]
     """Clients whose updates were aggregated."""
     missing: tuple[str, ...] = ()
@@ -166,22 +212,31 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     loss: float
     """Training loss of the clients' minibatches, weighted by examples."""
     accuracy: float | None = None
-    """Accuracy of the new weights on the test split, or on all of `held_back`; `local`: mean over the clients' weights. None without an
-    evaluation."""
+    """Accuracy of the new weights on the test split, or on all of `held_back`; `local`: mean over
+    the clients' weights.
+
+    None without an
+    evaluation.
+    """
     test_loss: float | None = None
     compute_s: float
     """Computation of the slowest client, emulated slowness included."""
     transfer_s: float
     """Transfer of weights and update for the slowest client, waiting for links included."""
     waiting_s: float
-    """The rest of the time until the last update or the deadline: waiting for missing clients, and the key exchange of secure
-    aggregation. Aggregation and evaluation are in none of the three durations, only in `at_s`."""
+    """The rest of the time until the last update or the deadline: waiting for missing clients, and
+    the key exchange of secure aggregation. Aggregation and evaluation are in none of the three
+    durations, only in `at_s`.
+    """
     up_bytes: tuple[int, int] = (0, 0)
     """Received over the uplinks and over the wan, headers included."""
     down_bytes: tuple[int, int] = (0, 0)
     device_joules: float = 0.0
-    """Energy of all devices: compute above idle, and radio. The radio's energy for an update is in the next record, because a client
-    reports it after sending. The last update's is in none."""
+    """Energy of all devices: compute above idle, and radio.
+
+    The radio's energy for an update is in the next record, because a client
+    reports it after sending. The last update's is in none.
+    """
     refused: dict[str, int] = {}
     """Reason -> number of updates refused in this round."""
     raw_bytes: int = 0
@@ -189,25 +244,51 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     masking: MaskingCost | None = None
     """Cost of secure aggregation, if used. Its bytes are also in `up_bytes` and `down_bytes`."""
     consensus_distance: float | None = None
-    """Weighted root mean square distance of the peers' weights from their mean, in jobs without a server."""
+    """Weighted root mean square distance of the peers' weights from their mean, in jobs without a
+    server.
+    """
     epsilon: float | None = None
-    """Privacy budget spent so far, with rounds that a crash undid; None without privacy accounting."""
+    """Privacy budget spent so far, with rounds that a crash undid.
+
+    It is None without privacy accounting.
+    """
     drift: float | None = None
-    """Client drift of the round, 0..1 (runtime/training/aggregation/drift.py); None if the server sees no single updates."""
+    """Client drift of the round, 0..1 (runtime/training/aggregation/drift.py).
+
+    It is None if the server sees no single updates.
+    """
     surface: tuple[float, float, float] | None = None
-    """Estimates of (rho, beta, delta) for adaptive tau (runtime/training/tau/adaptive.py); None if clients did not measure them."""
+    """Estimates of (rho, beta, delta) for adaptive tau (runtime/training/tau/adaptive.py).
+
+    It is None if clients did not measure them.
+    """
     air: AirCost | None = None
-    """The MODELLED upload over the air, if the job has one. The measured times and bytes are those of the messages on the links."""
+    """The MODELLED upload over the air, if the job has one.
+
+    The measured times and bytes are those of the messages on the links.
+    """
     held_back: dict[str, Tally] = {}
-    """Client -> the result of the new weights on its held-back data, in a job on the clients' own data."""
+    """Client -> the result of the new weights on its held-back data, in a job on the clients' own
+    data.
+    """
     comparison: VersionOutcomes | None = None
-    """Compares the first and the last weights of a job on the clients' own data. Only the last round has it."""
+    """Compares the first and the last weights of a job on the clients' own data.
+
+    Only the last round has it.
+    """
     left_out: dict[str, str] = {}
-    """Client, or attempt at this round -> why it does not count. Those in `missing` that were just silent are not repeated here."""
+    """Client, or attempt at this round -> why it does not count.
+
+    Those in `missing` that were just silent are not repeated here.
+    """
     tau_by: Literal["", "configuration", "adaptive", "policy"] = ""
     """Who chose `tau`. Empty in records of older versions."""
     serving_s: float | None = None
-    """The 95th percentile of the responses' latency during the round, on the client where it was highest. None without responses."""
+    """The 95th percentile of the responses' latency during the round, on the client where it was
+    highest.
+
+    None without responses.
+    """
 
 
 class FitReport(Tagged, kw_only=True):
@@ -238,7 +319,9 @@ class FitStop(Tagged, kw_only=True):
 
 
 class SetTau(Tagged, kw_only=True):
-    """Sets the local steps of the coming rounds, in jobs whose tau rule is `decided`. Nodes pass it up to the server.
+    """Sets the local steps of the coming rounds, in jobs whose tau rule is `decided`.
+
+    Nodes pass it up to the server.
 
     The server limits it to the job's max_tau. Round records have the value that was used.
     """
@@ -257,7 +340,10 @@ class Routed(Tagged, kw_only=True, omit_defaults=True):
     client: Name
     """The client that sends it, or that a Call is for."""
     request_id: int = 0
-    """With tensors: the id of the transfer, which its Ack repeats. Each node on the path assigns its own."""
+    """With tensors: the id of the transfer, which its Ack repeats.
+
+    Each node on the path assigns its own.
+    """
 
 
 class Join(Routed, kw_only=True):
@@ -265,7 +351,10 @@ class Join(Routed, kw_only=True):
 
     num_examples: Count
     base: Digest = ""
-    """Digest of the base network that the client holds. A client that needs another one receives it with its next Round."""
+    """Digest of the base network that the client holds.
+
+    A client that needs another one receives it with its next Round.
+    """
     is_busy: bool = False
     """Whether the client works on a call, or tensors are in transit."""
     progress: Count = 0
@@ -273,7 +362,9 @@ class Join(Routed, kw_only=True):
 
 
 class Round(Tagged, kw_only=True, omit_defaults=True):
-    """Aggregator to client: train from these weights. They follow as a float32 tensor [P], and for a client that lacks the base network
+    """Aggregator to client: train from these weights.
+
+    They follow as a float32 tensor [P], and for a client that lacks the base network
     its weights as another, float32 [F].
     """
 
@@ -285,14 +376,24 @@ class Round(Tagged, kw_only=True, omit_defaults=True):
     num_rounds: Count = 0
     """Global aggregations that led to these weights."""
     loss: Finite | None = None
-    """Test loss of these weights, or of the last evaluated ones; None without an evaluation or a finite loss."""
+    """Test loss of these weights, or of the last evaluated ones.
+
+    It is None without an evaluation or a finite loss.
+    """
     drift: Fraction | None = None
     """Client drift of the previous round; None if the server does not measure it."""
     scoring: Scoring = "no"
     sealed: dict[int, bytes] = {}
-    """With secure aggregation: the shares that the other clients have sealed for this one. It masks its update with them."""
+    """With secure aggregation: the shares that the other clients have sealed for this one.
+
+    It masks its update with them.
+    """
     copy: Count = 0
-    """With backup copies: 0 is the client's own part of the data, 1 that of the next client, and so on. Only 0 comes with weights."""
+    """With backup copies: 0 is the client's own part of the data, 1 that of the next client, and so
+    on.
+
+    Only 0 comes with weights.
+    """
 
     @property
     def trains(self) -> bool:
@@ -305,7 +406,10 @@ class Scores(msgspec.Struct):
 
     tallies: dict[Name, Tally] = {}
     by_class: list[Outcomes] = []
-    """In place of `tallies` if the round compares versions. With secure aggregation, a device sends only the sum over its classes."""
+    """In place of `tallies` if the round compares versions.
+
+    With secure aggregation, a device sends only the sum over its classes.
+    """
     by_client: dict[Name, Outcomes] = {}
 
 
@@ -322,11 +426,16 @@ class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Number of the client's examples, its weight in the mean."""
     num_local_steps: Count = 1
     metrics: dict[str, float] = {}
-    """Measurements of the client by name: `loss`, `compute_s`, ... They do not affect the aggregation."""
+    """Measurements of the client by name: `loss`, `compute_s`, ...
+
+    They do not affect the aggregation.
+    """
 
 
 class Contribution(Tagged, kw_only=True, omit_defaults=True):
-    """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any.
+    """Client to aggregator: its update.
+
+    The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any.
 
     If the round compares versions, an edge sends one tensor instead: int64 [K, C, 4], with the
     outcomes of each class at each device of `scores.by_client`, sorted by name.
@@ -337,7 +446,10 @@ class Contribution(Tagged, kw_only=True, omit_defaults=True):
     parameters: bytes = b""
     """Header of the compressor, a runtime.transport.codecs.raw.TensorHeader in msgpack."""
     estimate: tuple[float, float] | None = None
-    """(rho, beta) for adaptive tau. The gradient at the global weights follows as the last tensor, float32 [T]."""
+    """(rho, beta) for adaptive tau.
+
+    The gradient at the global weights follows as the last tensor, float32 [T].
+    """
     scores: Scores | None = None
     left_out: dict[Name, str] = {}
     """From an edge: device -> why the update lacks it."""
@@ -352,7 +464,10 @@ class Gossip(Routed, kw_only=True):
 
 
 class PeerState(Routed, kw_only=True):
-    """Peer to observer: its weights after a round, one float32 tensor [P]. These bytes do not count for the job."""
+    """Peer to observer: its weights after a round, one float32 tensor [P].
+
+    These bytes do not count for the job.
+    """
 
     header: UpdateHeader
     weight: Positive
@@ -363,7 +478,10 @@ CallId = tuple[Annotated[bytes, msgspec.Meta(max_length=8)], int]
 
 
 class Call(Routed, kw_only=True):
-    """Aggregator to client: a remote call (runtime/training/common/calls.py). A client accepts only the bodies of its job."""
+    """Aggregator to client: a remote call (runtime/training/common/calls.py).
+
+    A client accepts only the bodies of its job.
+    """
 
     id: CallId
     within_s: Annotated[float, msgspec.Meta(ge=0)]
@@ -375,7 +493,9 @@ class Reply(Routed, kw_only=True):
     """The reply to Call: a body, or an error."""
 
     id: CallId
-    body: Contribution | MaskKeys | KeyShares | Revealed | SplitStep | Upload | PeerState | None = None
+    body: Contribution | MaskKeys | KeyShares | Revealed | SplitStep | Upload | PeerState | None = (
+        None
+    )
     error: str = ""
     dwell_s: NotNegative = 0.0
     """Time since the call arrived."""

@@ -23,7 +23,11 @@ class WeightsQuery(Tagged, kw_only=True):
 
 
 class Weights(Tagged, kw_only=True):
-    """The reply to WeightsQuery. The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be empty."""
+    """The reply to WeightsQuery.
+
+    The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be
+    empty.
+    """
 
     request_id: int
     job: str

@@ -23,21 +23,28 @@ KEY_DIGITS = 16
 IMPORTED = "imported"
 """The folder beside a user's models with the files that their specifications name."""
 TRAINED_NAME = "trained.safetensors"
-"""The PyTorch weights in the folder of a model that this host has trained.  Further variants and training jobs start from them."""
+"""The PyTorch weights in the folder of a model that this host has trained.
+
+Further variants and training jobs start from them.
+"""
 
 
 def name_folder(parent: Path, name: str, key: str) -> Path:
-    """The folder of one build of a model.  `key`: hex digits that tell it from other builds."""
+    """The folder of one build of a model. `key`: hex digits that tell it from other builds."""
     return parent / f"{name}-{key[:KEY_DIGITS]}"
 
 
 def list_folders(parent: Path, name: str) -> list[Path]:
     """The folders of all builds of a model, the newest last."""
-    return sorted(parent.glob(f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"), key=os.path.getmtime)
+    return sorted(
+        parent.glob(f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"), key=os.path.getmtime
+    )
 
 
 def check_whole(folder: Path) -> None:
-    """Raise UnknownModel unless the manifest can be read, and all files are in the folder and have their sizes."""
+    """Raise UnknownModel unless the manifest can be read, and all files are in the folder and have
+    their sizes.
+    """
     _require_file(folder, MANIFEST_NAME)
     for file in list_stored_files(load_manifest(folder)):
         if _require_file(folder, file.path).stat().st_size != file.num_bytes:
@@ -47,7 +54,10 @@ def check_whole(folder: Path) -> None:
 
 
 def is_whole(folder: Path) -> bool:
-    """Whether a model's folder is complete, with a readable manifest and all files at their sizes.  A crash can leave it incomplete."""
+    """Whether a model's folder is complete, with a readable manifest and all files at their sizes.
+
+    A crash can leave it incomplete.
+    """
     try:
         check_whole(folder)
     except UnknownModel:
@@ -56,7 +66,10 @@ def is_whole(folder: Path) -> bool:
 
 
 def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
-    """Unless the folder is complete, let `write` fill an empty one and rename it into place.  One process writes, and the others wait."""
+    """Unless the folder is complete, let `write` fill an empty one and rename it into place.
+
+    One process writes, and the others wait.
+    """
     if is_whole(folder):
         return
     folder.parent.mkdir(parents=True, exist_ok=True)
@@ -72,7 +85,10 @@ def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
 
 
 def write_new_folder(parent: Path, name: str, write: Callable[[Path], None]) -> Path:
-    """Let `write` fill an empty folder, and keep that as a further build of the model.  A failure leaves nothing behind."""
+    """Let `write` fill an empty folder, and keep that as a further build of the model.
+
+    A failure leaves nothing behind.
+    """
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".", dir=parent) as temporary:
         unfinished = name_folder(Path(temporary), name, secrets.token_hex())
@@ -82,14 +98,20 @@ def write_new_folder(parent: Path, name: str, write: Callable[[Path], None]) -> 
 
 
 def copy_folder(source: Path, parent: Path) -> Path:
-    """Copy a model's folder into `parent`, unless it is there.  Only the manifest, its verified files and the examples are copied.
+    """Copy a model's folder into `parent`, unless it is there.
 
-    Raises UnknownModel for a damaged folder, and for names that lead out of it, because it may come from anywhere.
+    Only the manifest, its verified files and the examples are copied.
+
+    Raises UnknownModel for a damaged folder, and for names that lead out of it, because it may come
+    from anywhere.
     """
     check_whole(source)
     manifest = load_manifest(source)
     if NAME_PATTERN.fullmatch(manifest.model) is None or not manifest.variants:
-        raise UnknownModel(f"expected a model with a valid name and variants in {source}, got {manifest.model[:80]!r}; do not use it")
+        raise UnknownModel(
+            f"expected a model with a valid name and variants in {source}, got"
+            f" {manifest.model[:80]!r}; do not use it"
+        )
     if source.resolve() in list_folders(parent.resolve(), manifest.model):
         return parent / source.resolve().name
 
@@ -99,13 +121,18 @@ def copy_folder(source: Path, parent: Path) -> Path:
         for name in (EXAMPLES_NAME, MANIFEST_NAME):
             shutil.copyfile(source / name, target / name)
 
-    folder = name_folder(parent, manifest.model, hashlib.sha256((source / MANIFEST_NAME).read_bytes()).hexdigest())
+    folder = name_folder(
+        parent, manifest.model, hashlib.sha256((source / MANIFEST_NAME).read_bytes()).hexdigest()
+    )
     ensure_folder(folder, write)
     return folder
 
 
 def _require_file(folder: Path, name: str) -> Path:
-    """The path of a regular file in the folder.  Raises UnknownModel for a pipe, a device, and a link to the outside."""
+    """The path of a regular file in the folder.
+
+    Raises UnknownModel for a pipe, a device, and a link to the outside.
+    """
     path = resolve_below(folder, name)
     if path is None or not os.path.isfile(path):
         raise _make_damage_error(folder, name)
@@ -113,4 +140,7 @@ def _require_file(folder: Path, name: str) -> Path:
 
 
 def _make_damage_error(folder: Path, name: str) -> UnknownModel:
-    return UnknownModel(f"the file {name!r} of the model in {folder} is missing or damaged; copy or add the model again")
+    return UnknownModel(
+        f"the file {name!r} of the model in {folder} is missing or damaged; copy or add the model"
+        " again"
+    )

@@ -1,10 +1,15 @@
-"""The registry of models: those of the zoo, which come with drlctl, and the user's own in `get_models_dir()`. That folder has:
+"""The registry of models: those of the zoo, which come with drlctl, and the user's own in
+`get_models_dir()`.
 
-    NAME.model.json   the folder to which the name points, and the specification from which it was built
-    NAME-KEY/         a built model, which needs no other file; earlier versions stay until the model is removed
+That folder has:
+
+    NAME.model.json   the folder to which the name points, and the specification from which it was
+                      built
+    NAME-KEY/         a built model, which needs no other file; earlier versions stay until the
+                      model is removed
     imported/         the files that specifications name
 
-A specification is the recipe from which a model is built.  It names code to import.
+A specification is the recipe from which a model is built. It names code to import.
 So it is no part of a model's folder, and a model that was added as a folder has none.
 """
 
@@ -33,27 +38,36 @@ class ModelSource(msgspec.Struct, frozen=True):
 
 
 class Addition(msgspec.Struct, frozen=True):
-    """The last `drlctl models add` for a name (remembered.py).  Later builds keep it."""
+    """The last `drlctl models add` for a name (remembered.py). Later builds keep it."""
 
     origin: str
     options: ModelOptions
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of NAME.model.json, which links a model's name to its folder and its specification."""
+    """The content of NAME.model.json, which links a model's name to its folder and its
+    specification.
+    """
 
     folder: str = ""
     """Name of the model's folder; empty if it is not built yet."""
     spec: object = None
-    """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
+    """The specification, decoded only when needed, so that the model stays usable if a later drlctl
+    changes the format.
+    """
     source: ModelSource | None = None
     addition: Addition | None = None
     versions: dict[str, object] = {}
-    """Folder name -> specification, for the versions that jobs have trained, and those from which they started."""
+    """Folder name -> specification, for the versions that jobs have trained, and those from which
+    they started.
+    """
 
 
 def find_folder(name: str) -> Path | None:
-    """The folder to which one of the user's names points; None if there is none.  Raises UnknownModel like `check_whole`."""
+    """The folder to which one of the user's names points; None if there is none.
+
+    Raises UnknownModel like `check_whole`.
+    """
     entry = _read_entry(name)
     if entry is None or not entry.folder:
         return None
@@ -65,16 +79,19 @@ def find_folder(name: str) -> Path | None:
 
 
 def find_spec(name: str) -> ModelSpec:
-    """The specification of a model.  Raises UnknownModel for a name that is unknown or has none."""
+    """The specification of a model. Raises UnknownModel for a name that is unknown or has none."""
     spec = read_known_spec(name)
     if spec is not None:
         return spec
     if name not in list_names():
         unknown = describe_unknown_name("model", name, list_trained_names())
-        raise UnknownModel(f"{unknown}; a command also takes the path of an ONNX file, or hf://OWNER/NAME")
+        raise UnknownModel(
+            f"{unknown}; a command also takes the path of an ONNX file, or hf://OWNER/NAME"
+        )
+
     raise UnknownModel(
-        f"{name!r} cannot be built or changed here, because it was added as a folder or by another drlctl;"
-        " add it again with `drlctl models add`, or do this on the host that built it"
+        f"{name!r} cannot be built or changed here, because it was added as a folder or by another"
+        " drlctl; add it again with `drlctl models add`, or do this on the host that built it"
     )
 
 
@@ -92,7 +109,10 @@ def read_known_spec(name: str) -> ModelSpec | None:
 
 
 def is_unlabelled(name: str) -> bool:
-    """`Manifest.is_unlabelled` of one of the user's models; False if it is not built.  Raises UnknownModel like `find_folder`."""
+    """`Manifest.is_unlabelled` of one of the user's models; False if it is not built.
+
+    Raises UnknownModel like `find_folder`.
+    """
     folder = find_folder(name)
     return folder is not None and load_manifest(folder).is_unlabelled
 
@@ -109,13 +129,19 @@ def list_trained_names() -> list[str]:
 
 
 def read_source(name: str) -> ModelSource | None:
-    """The source of a model; None if it has none, or has been changed since.  Raises UnknownModel for a damaged entry."""
+    """The source of a model; None if it has none, or has been changed since.
+
+    Raises UnknownModel for a damaged entry.
+    """
     entry = _read_entry(name)
     return entry.source if entry else None
 
 
 def read_addition(name: str) -> Addition | None:
-    """How a model was added; None if that is unknown, or if its entry is damaged and so may be replaced."""
+    """How a model was added.
+
+    The result is None if that is unknown, or if its entry is damaged and so may be replaced.
+    """
     try:
         entry = _read_entry(name)
     except UnknownModel:
@@ -123,18 +149,32 @@ def read_addition(name: str) -> Addition | None:
     return entry.addition if entry else None
 
 
-def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | None = None, addition: Addition | None = None) -> None:
-    """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `get_models_dir()`, if any.
+def register(
+    spec: ModelSpec,
+    folder: Path | None = None,
+    source: ModelSource | None = None,
+    addition: Addition | None = None,
+) -> None:
+    """Store a specification under its name, and replace an earlier one.
+
+    `folder`: its built model in `get_models_dir()`, if any.
 
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
     addition = addition or read_addition(spec.name)
-    write_json(_get_path(spec.name), _NameFile(folder=folder.name if folder else "", spec=spec, source=source, addition=addition))
+    write_json(
+        _get_path(spec.name),
+        _NameFile(
+            folder=folder.name if folder else "", spec=spec, source=source, addition=addition
+        ),
+    )
 
 
 def keep_trained_version(spec: ModelSpec, folder: Path) -> None:
-    """Remember a trained version of one of the user's models, and the present one, for `switch_version`."""
+    """Remember a trained version of one of the user's models, and the present one, for
+    `switch_version`.
+    """
     entry = _read_entry(spec.name)
     if entry is not None and spec.name not in ZOO:
         versions = entry.versions | {entry.folder: entry.spec, folder.name: spec}
@@ -154,7 +194,9 @@ def switch_version(name: str, version: str) -> None:
 
 
 def add_folder(source: Path) -> Path:
-    """Copy a built model, and let its name point to the copy.  A build of a zoo model then replaces this host's own.
+    """Copy a built model, and let its name point to the copy.
+
+    A build of a zoo model then replaces this host's own.
 
     Raises UnknownModel like `copy_folder`.
     """
@@ -164,15 +206,21 @@ def add_folder(source: Path) -> Path:
 
 
 def remove(name: str) -> None:
-    """Remove one of the user's models with all its folders, and the imported files that no model needs.  Raises UnknownModel."""
+    """Remove one of the user's models with all its folders, and the imported files that no model
+    needs.
+
+    Raises UnknownModel.
+    """
     if name not in list_names():
         raise UnknownModel(describe_unknown_name("model", name, list_names()))
     if name in ZOO and not _get_path(name).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
+
     _get_path(name).unlink(missing_ok=True)
     parent = get_models_dir()
     for folder in list_folders(parent, name):
         shutil.rmtree(folder)
+
     entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))
     for path in (parent / IMPORTED).glob("[!.]*"):
         if path.name.encode() not in entries:
@@ -182,13 +230,22 @@ def remove(name: str) -> None:
 def check_name(name: str) -> None:
     """Raise InvalidConfig for a name of the zoo."""
     if name in ZOO:
-        raise InvalidConfig(f"{name!r} is the name of a model that comes with drlctl; choose another one with --name")
+        raise InvalidConfig(
+            f"{name!r} is the name of a model that comes with drlctl; choose another one with"
+            " --name"
+        )
 
 
 def _read_entry(name: str) -> _NameFile | None:
     if NAME_PATTERN.fullmatch(name) is None or not _get_path(name).is_file():
         return None
-    return read_json(_get_path(name), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
+    return read_json(
+        _get_path(name),
+        _NameFile,
+        "the entry of a model",
+        error=UnknownModel,
+        fix="add the model again",
+    )
 
 
 def _get_path(name: str) -> Path:

@@ -1,4 +1,6 @@
-"""What a model remembers for the next `drlctl models add`: the file that owns its name, and its options."""
+"""What a model remembers for the next `drlctl models add`: the file that owns its name, and its
+options.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,12 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.models.added.sources import fingerprint_source, is_source, locate_source, name_source
+from drlctl.runtime.models.added.sources import (
+    fingerprint_source,
+    is_source,
+    locate_source,
+    name_source,
+)
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -22,7 +29,10 @@ Options = TypeVar("Options", bound=msgspec.Struct)
 
 
 def choose_name(target: str) -> str:
-    """The default name for an ONNX file or a hub model. It gets a suffix if another one has that name."""
+    """The default name for an ONNX file or a hub model.
+
+    It gets a suffix if another one has that name.
+    """
     name = name_source(target)
     origin = locate_source(target)
     qualified = f"{name[:56]}-{hashlib.sha256(os.fsencode(origin)).hexdigest()[:6]}"
@@ -45,11 +55,17 @@ def choose_origin(target: str, name: str) -> str:
 
 def _is_copy(target: str, name: str) -> bool:
     source = read_source(name)
-    return source is not None and is_source(target) and source.fingerprint == fingerprint_source(target)
+    return (
+        source is not None
+        and is_source(target)
+        and source.fingerprint == fingerprint_source(target)
+    )
 
 
 def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) -> ModelOptions:
-    """The options of the model's last `add` that still apply beside the newly named ones, except the fields in `reset`."""
+    """The options of the model's last `add` that still apply beside the newly named ones, except
+    the fields in `reset`.
+    """
     try:
         spec = read_known_spec(name)
     except UnknownModel:  # adding the model again repairs a damaged entry
@@ -60,7 +76,9 @@ def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) ->
     kept = addition.options if addition else _infer_options(spec)
 
     if kept.data and (named.unlabelled or named.example):  # the labels have named the classes
-        labelled = replace(kept.settings, prediction_type=spec.prediction_type, classes=spec.classes or None)
+        labelled = replace(
+            kept.settings, prediction_type=spec.prediction_type, classes=spec.classes or None
+        )
         kept = replace(kept, settings=labelled)
     if named.data or named.unlabelled or named.example:  # they exclude each other
         kept = replace(kept, data="", unlabelled="", example="")
@@ -82,6 +100,7 @@ def make_portable(options: ModelOptions, spec: ModelSpec) -> ModelOptions:
     for option in options.other_models:
         variant, _, model = option.partition("=")
         others.append(option if model in list_names() else f"{variant}={_make_absolute(model)}")
+
     return replace(
         options,
         name="",
@@ -96,12 +115,16 @@ def make_portable(options: ModelOptions, spec: ModelSpec) -> ModelOptions:
 def select_given(options: msgspec.Struct) -> dict[str, Any]:
     """The fields that differ from their defaults."""
     defaults = type(options)()
-    return {name: value for name, value in asdict(options).items() if value != getattr(defaults, name)}
+    return {
+        name: value for name, value in asdict(options).items() if value != getattr(defaults, name)
+    }
 
 
 def _leave_out(kept: Options, fields: Iterable[str]) -> Options:
     defaults = type(kept)()
-    return replace(kept, **{name: getattr(defaults, name) for name in fields if name in kept.__struct_fields__})
+    return replace(
+        kept, **{name: getattr(defaults, name) for name in fields if name in kept.__struct_fields__}
+    )
 
 
 def _make_absolute(path: str) -> str:
@@ -124,7 +147,9 @@ def _infer_options(spec: ModelSpec) -> ModelOptions:
     dataset = spec.dataset or ""
     origins = update_origins(spec.origins)
     return ModelOptions(
-        settings=Settings(**{name: value for name, value in values.items() if origins.get(name) == OPTION}),
+        settings=Settings(
+            **{name: value for name, value in values.items() if origins.get(name) == OPTION}
+        ),
         data=dataset if spec.has_labels else "",
         unlabelled="" if spec.has_labels else dataset,
         example=spec.example or "",

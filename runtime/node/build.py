@@ -1,4 +1,6 @@
-"""Builds the state machine of a node from its configuration, for a live process and for the event-driven simulator."""
+"""Builds the state machine of a node from its configuration, for a live process and for the
+event-driven simulator.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,10 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
 
     models: HostedModels
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """Share of a run's time that a batch takes only once, by model and variant. A live node measures it instead."""
+    """Share of a run's time that a batch takes only once, by model and variant.
+
+    A live node measures it instead.
+    """
     release: HeldRelease | None = None
     """The release with which the node starts; None: it has only `models`."""
     fallback: Fallback | None = None
@@ -61,8 +66,9 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: float = math.inf
     """Memory that is left with the models loaded."""
     is_profiled: bool = False
-    """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator.
-    A device then also uses its edges without asking for their offers."""
+    """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as
+    in the simulator. A device then also uses its edges without asking for their offers.
+    """
     bytes_of: BytesOf = count_sealed_bytes
     """Tells the size of a message on the wire."""
     read: ReadPrediction = read_prediction
@@ -73,30 +79,62 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
 def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """The state machine of a node."""
     downstream = Downstream(dependencies.bytes_of, config.topology.telemetry_period_s)
-    node = NodeMachine(_build_spec(config, dependencies), dependencies.models, _build_peers(config, dependencies), downstream)
+    node = NodeMachine(
+        _build_spec(config, dependencies),
+        dependencies.models,
+        _build_peers(config, dependencies),
+        downstream,
+    )
     return assemble(node, config, dependencies)
 
 
 def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependencies) -> Machine:
-    """Make a device or a server of a node, and plug in the features that its configuration switches on."""
+    """Make a device or a server of a node, and plug in the features that its configuration switches
+    on.
+    """
     topology = config.topology
     tier = config.machine
     power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
-    participant = Participant(Ports(node.spec, node.peers, node.down, power), node.spec.slowdown, dependencies.read_invitation)
-    releases = Releases(node, dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits))
+    participant = Participant(
+        Ports(node.spec, node.peers, node.down, power),
+        node.spec.slowdown,
+        dependencies.read_invitation,
+    )
+    releases = Releases(
+        node, dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits)
+    )
     node.plug(Training(participant), releases, Service(node, releases))
     if tier.cache is not None:
         node.plug(RequestCache(tier.cache, node))
     if config.tier != "device":
         node.plug(ServerReports(node, releases, config.controller))
         return ServerMachine(node, has_controller=bool(config.controller))
+
     edges = None
     if config.upstreams or config.finds_edges:
-        link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
-        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.upstreams, dependencies.trusts, link_to)
+        link_to = (
+            (lambda edge: topology.get_uplink(config.name, edge).name)
+            if topology.routing != "home"
+            else None
+        )
+        edges = EdgeChoice(
+            config.name,
+            node.models.versions,
+            node.peers,
+            config.upstreams,
+            dependencies.trusts,
+            link_to,
+        )
+
     policies = Policies(releases)
     device = DeviceMachine(
-        node, topology, policies, edges=edges, fallback=dependencies.fallback, read=dependencies.read, ledger=dependencies.ledger
+        node,
+        topology,
+        policies,
+        edges=edges,
+        fallback=dependencies.fallback,
+        read=dependencies.read,
+        ledger=dependencies.ledger,
     )
     device.observer.job = participant
     auditor = Auditor(device)
@@ -107,19 +145,28 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
 
 
 def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
-    """The node's constant properties. Raises InvalidConfig if it would have to compute faster than this host."""
+    """The node's constant properties.
+
+    Raises InvalidConfig if it would have to compute faster than this host.
+    """
     tier, *upstreams = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(dependencies.models))
     # the slowdown of the usual machine of this tier, then of each upstream tier
-    slowdowns = [1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *upstreams)]
+    slowdowns = [
+        1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s)
+        for one in (tier, *upstreams)
+    ]
     slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
     if slowdown < 1 and not dependencies.is_profiled:
         raise InvalidConfig(
-            f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which cannot be emulated;"
-            f" raise its time_factor or topology.{config.tier}.full_model_s"
+            f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which"
+            f" cannot be emulated; raise its time_factor or topology.{config.tier}.full_model_s"
         )
+
     kind = "uplink" if config.tier == "device" else "wan"
-    is_emulated = any(link.emulated for key, link in config.topology.links.items() if key.endswith(kind))
+    is_emulated = any(
+        link.emulated for key, link in config.topology.links.items() if key.endswith(kind)
+    )
     return NodeSpec(
         name=config.name,
         tier=config.tier,
@@ -148,6 +195,16 @@ def _build_peers(config: NodeConfig, dependencies: NodeDependencies) -> Peers:
     topology = config.topology
     sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
     has_choice = (len(config.upstreams) > 1 or config.finds_edges) and not dependencies.is_profiled
-    # with a choice, the connection is a placeholder without an address, until EdgeChoice has the offer of an edge
+
+    # with a choice, the connection is a placeholder without an address, until EdgeChoice has the
+    # offer of an edge
     address = "" if has_choice else config.upstreams[0]
-    return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), dependencies.bytes_of, sender))
+    return Peers(
+        Connection(
+            topology.telemetry_period_s,
+            topology.silence_s,
+            address.encode(),
+            dependencies.bytes_of,
+            sender,
+        )
+    )

@@ -23,27 +23,43 @@ from drlctl.runtime.transport.sockets import check_listen, is_local
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The configuration of a node process. Emulated slowdowns are relative to the first of its models."""
+    """The configuration of a node process.
+
+    Emulated slowdowns are relative to the first of its models.
+    """
 
     name: str
     tier: Tier
     model_dirs: tuple[FilePath, ...] = ()
     """Folders of built models, for a node that belongs to no site."""
     preload: bool = True
-    """Whether it loads and measures its models before it serves. A node that only trains saves that time and memory."""
+    """Whether it loads and measures its models before it serves.
+
+    A node that only trains saves that time and memory.
+    """
     store_dir: FilePath = ""
-    """Folder for the files of releases; empty: a folder in the cache that all nodes of this host share."""
+    """Folder for the files of releases; empty: a folder in the cache that all nodes of this host
+    share.
+    """
     store_bytes: int = 4 << 30
     """Largest total size of the files of releases on the disk."""
     listen: str = "tcp://127.0.0.1:*"
     keys: FilePath = ""
-    """Folder of a keyring, as `drlctl join` makes it. The node then accepts only connections with keys that are allowed there."""
+    """Folder of a keyring, as `drlctl join` makes it.
+
+    The node then accepts only connections with keys that are allowed there.
+    """
     upstream: str = ""
     """Address of the upstream node; empty for the topmost node."""
     other_edges: tuple[str, ...] = ()
-    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone. With `topology.routing` it uses all."""
+    """Device only: addresses of edges that it uses, in this order, if `upstream` is gone.
+
+    With `topology.routing` it uses all.
+    """
     discover: bool = False
-    """Device only: also use edges that are announced on the local network, if their keys have the role edge."""
+    """Device only: also use edges that are announced on the local network, if their keys have the
+    role edge.
+    """
     edges_in_keyring: bool = False
     """Device only: also use the edges whose addresses are in its keyring."""
     announce: bool = False
@@ -51,12 +67,17 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     controller: str = ""
     """Address of the controller whose releases it follows. Such a node has no `model_dirs`."""
     has_free_reports: bool = False
-    """Device only: whether its controller is on this host, so that reports neither count as traffic nor are reduced to save it."""
+    """Device only: whether its controller is on this host, so that reports neither count as traffic
+    nor are reduced to save it.
+    """
     cost_model: FilePath = ""
     """Device only: file with the cost model of the fallback."""
     traces_url: str = ""
     max_traces_per_s: int = 1
-    """Largest number of OpenTelemetry traces that a device sends to `traces_url` in a second. Both come from a scenario's [site]."""
+    """Largest number of OpenTelemetry traces that a device sends to `traces_url` in a second.
+
+    Both come from a scenario's [site].
+    """
     measures_power: bool = False
     """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
     limits: RequestLimits = DEFAULT_LIMITS
@@ -64,7 +85,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()
-    """Device only: the classes and agents that a release may name (drlctl/policy/named_policies.py)."""
+    """Device only: the classes and agents that a release may name
+    (drlctl/policy/named_policies.py).
+    """
     topology: Topology = Topology()
     backend: BackendConfig = BackendConfig()
     training: TrainingAccess = TrainingAccess()
@@ -76,23 +99,40 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         check_listen(self.listen, self.keys)
         for url in self.backend.urls.values():
             self._check_backend(url)
+
         if (self.other_edges or self.finds_edges) and self.tier != "device":
-            raise InvalidConfig(f"only a device has several upstream nodes; this node is the {self.tier}")
+            raise InvalidConfig(
+                f"only a device has several upstream nodes; this node is the {self.tier}"
+            )
         if self.allowed_policies and self.tier != "device":
-            raise InvalidConfig(f"only a device decides, and has allowed_policies; this node is the {self.tier}")
+            raise InvalidConfig(
+                f"only a device decides, and has allowed_policies; this node is the {self.tier}"
+            )
         if self.upstream and self.tier == "cloud":
-            raise InvalidConfig(f"a cloud node has no upstream node, got upstream {self.upstream!r}")
+            raise InvalidConfig(
+                f"a cloud node has no upstream node, got upstream {self.upstream!r}"
+            )
 
     def _check_backend(self, url: str) -> None:
-        parts = re.fullmatch(r"(https?)://([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?(/[\w./%~-]*)?", url, re.ASCII)
+        parts = re.fullmatch(
+            r"(https?)://([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?(/[\w./%~-]*)?", url, re.ASCII
+        )
         if parts is None:
-            raise InvalidConfig(f"expected a backend such as https://HOST:PORT or http://HOST/v2/models/NAME, got {url!r}")
+            raise InvalidConfig(
+                "expected a backend such as https://HOST:PORT or http://HOST/v2/models/NAME, got"
+                f" {url!r}"
+            )
         if is_local(f"tcp://{parts[2]}:0"):
             return
         if self.tier == "device":
-            raise InvalidConfig(f"a device's backend must be on its own host, got {url}; join an edge or a cloud near that server")
+            raise InvalidConfig(
+                f"a device's backend must be on its own host, got {url}; join an edge or a cloud"
+                " near that server"
+            )
         if parts[1] == "http" and (self.backend.token_file or self.backend.ca_file):
-            raise InvalidConfig(f"a backend with a token or a certificate needs https://, got {url}")
+            raise InvalidConfig(
+                f"a backend with a token or a certificate needs https://, got {url}"
+            )
 
     @property
     def machine(self) -> TierConfig:
@@ -106,11 +146,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def upstreams(self) -> tuple[str, ...]:
         """All addresses of upstream nodes, the preferred first."""
-        return tuple(dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address))
+        return tuple(
+            dict.fromkeys(address for address in (self.upstream, *self.other_edges) if address)
+        )
 
     @property
     def signers_dir(self) -> Path | None:
-        """The keyring that says whose signatures count; None if none are needed. Keys towards the controller are enough for that."""
+        """The keyring that says whose signatures count; None if none are needed.
+
+        Keys towards the controller are enough for that.
+        """
         if self.keys:
             return Path(self.keys)
         if split_address(self.controller)[1]:
@@ -128,24 +173,37 @@ def load_node_config(path: Path) -> NodeConfig:
     try:
         return locate_files(msgspec.json.decode(path.read_bytes(), type=NodeConfig), path.parent)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise InvalidConfig(f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}") from exc
+        raise InvalidConfig(
+            f"node configuration {path}: {exc}; tiers are {', '.join(TIERS)}"
+        ) from exc
 
 
 def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
-    """Configurations of all nodes of a topology, from the cloud down, with the settings of `device`. Node names stand in for addresses.
+    """Configurations of all nodes of a topology, from the cloud down, with the settings of
+    `device`.
+
+    Node names stand in for addresses.
 
     Raises InvalidConfig if the topology names fewer than `num_devices` devices.
     """
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:
-        raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
+        raise InvalidConfig(
+            f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices};"
+            " raise a `count` there"
+        )
+
     server = replace(device, cost_model="")
     configs = [replace(server, name="cloud", tier="cloud")]
-    configs += [replace(server, name=name, tier="edge", upstream="cloud") for name in topology.list_names("edge")]
+    configs += [
+        replace(server, name=name, tier="edge", upstream="cloud")
+        for name in topology.list_names("edge")
+    ]
     if topology.devices:
         names = topology.list_names("device")[:num_devices]
     else:
         names = tuple(make_node_name("device", index) for index in range(num_devices))
+
     for index, name in enumerate(names):
         home, *others = topology.list_servers(name, index)
         configs.append(replace(device, name=name, upstream=home, other_edges=tuple(others)))

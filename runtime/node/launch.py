@@ -53,7 +53,9 @@ class RunningNodes:
         return self._find_first_address("edge")
 
     def _find_first_address(self, tier: str) -> str:
-        return next(self.addresses[name] for name, config in self._configs.items() if config.tier == tier)
+        return next(
+            self.addresses[name] for name, config in self._configs.items() if config.tier == tier
+        )
 
     @property
     def pids(self) -> dict[str, int]:
@@ -61,7 +63,10 @@ class RunningNodes:
         return {name: process.pid for name, process in self.processes.items()}
 
     def start(self, config: NodeConfig, upstream: str = "") -> None:
-        """Start one more node below the node `upstream`. Its `other_edges` may be names. Raises SystemFailure."""
+        """Start one more node below the node `upstream`.
+
+        Its `other_edges` may be names. Raises SystemFailure.
+        """
         other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
         config = replace(config, upstream=self.addresses.get(upstream, ""), other_edges=other_edges)
         self.add(config, launch_node(config, self.directory, self._entry), upstream)
@@ -106,13 +111,15 @@ def check_fits_host(topology: Topology, num_devices: int) -> None:
     """Raise InvalidConfig for more than MOST_DEVICES, and for a shared cell."""
     if min(num_devices, topology.num_devices) > MOST_DEVICES:
         raise InvalidConfig(
-            f"each device is a process on this host, so at most {MOST_DEVICES} run live, got {num_devices};"
-            " lower topology.num_devices, or use `drlctl evaluate --simulated`"
+            f"each device is a process on this host, so at most {MOST_DEVICES} run live, got"
+            f" {num_devices}; lower topology.num_devices, or use `drlctl evaluate --simulated`"
         )
+
     for name, group in topology.devices.items():
         if group.per_cell > 1:
             raise InvalidConfig(
-                f"live devices cannot share an emulated link; remove topology.devices.{name}.per_cell, or use `--simulated`"
+                "live devices cannot share an emulated link; remove"
+                f" topology.devices.{name}.per_cell, or use `--simulated`"
             )
 
 
@@ -128,12 +135,16 @@ def launch_nodes(
 ) -> RunningNodes:
     """Start cloud, edges and devices as processes that communicate over loopback TCP.
 
-    Devices are distributed evenly over the edges. All keep to `limits`, and use `cost_model` for their fallback.
+    Devices are distributed evenly over the edges. All keep to `limits`, and use `cost_model` for
+    their fallback.
     `preload`: whether nodes load and measure their models before they serve.
-    `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
+    `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without
+    state on disk.
 
-    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
-    Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
+    `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for
+    the device.
+    Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node
+    does not start, after stopping the others.
     """
     check_fits_host(topology, num_devices)
     nodes = RunningNodes(entry)
@@ -160,8 +171,11 @@ def launch_nodes(
 def launch_node(config: NodeConfig, directory: Path, entry: str = "drlctl.runtime.node") -> Process:
     """Start one node from its configuration, which is written to `directory`.
 
-    Like all processes of drlctl, it runs with -P, so that Python modules in the current folder cannot replace its own.
+    Like all processes of drlctl, it runs with -P, so that Python modules in the current folder
+    cannot replace its own.
     """
     path = directory / f"{config.name}.json"
     path.write_bytes(msgspec.json.encode(locate_files(config, Path.cwd())))
-    return Process([sys.executable, "-P", "-m", entry, "--config", str(path)], name=f"{config.name} node")
+    return Process(
+        [sys.executable, "-P", "-m", entry, "--config", str(path)], name=f"{config.name} node"
+    )

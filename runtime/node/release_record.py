@@ -1,9 +1,12 @@
-"""A node's record on its disk: the owner's limits, the release with which it starts, and the releases that have killed it.
+"""A node's record on its disk: the owner's limits, the release with which it starts, and the
+releases that have killed it.
 
-A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release. It removes that
-count when it has run with the release for a while (the probation), or when it shuts down cleanly.
+A process that the kernel kills cannot write anything. So the node counts a death before it loads a
+new release. It removes that count when it has run with the release for a while (the probation), or
+when it shuts down cleanly.
 
-The node calls `begin_probation` before a loading, `end_loading` after it, `keep` when it uses the release, and `update` when that is due.
+The node calls `begin_probation` before a loading, `end_loading` after it, `keep` when it uses the
+release, and `update` when that is due.
 """
 
 from __future__ import annotations
@@ -19,7 +22,12 @@ import msgspec
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import ReleaseRef
 from drlctl.runtime.messages.releases import KILLS
-from drlctl.runtime.storage.files import encode_json, read_with_spare, write_if_changed, write_with_spare
+from drlctl.runtime.storage.files import (
+    encode_json,
+    read_with_spare,
+    write_if_changed,
+    write_with_spare,
+)
 
 log = logging.getLogger(__name__)
 
@@ -42,18 +50,27 @@ class ReleaseRecord:
         self._path = path
         self.content = _Content()
         self._on_probation = ""
-        """The hash of the release on probation; empty for none. One of its deaths is only counted in advance."""
+        """The hash of the release on probation; empty for none.
+
+        One of its deaths is only counted in advance.
+        """
         self._passes_at_s = math.inf
         """When the probation ends; infinite until `end_loading`."""
         self.is_saved = True
         self._limits_path = path.with_suffix(".limits")
         self.limits = b""
-        """The limits of the last Rollout; empty if they are unknown. They have no spare copy, which could be out of date."""
+        """The limits of the last Rollout; empty if they are unknown.
+
+        They have no spare copy, which could be out of date.
+        """
         with suppress(OSError):
             if os.access(path.parent, os.W_OK):  # a read-only disk may have missed stricter ones
                 self.limits = self._limits_path.read_bytes()
         try:
-            self.content = read_with_spare(path, _Content, "a record of releases", InvalidRelease, "") or self.content
+            self.content = (
+                read_with_spare(path, _Content, "a record of releases", InvalidRelease, "")
+                or self.content
+            )
         except InvalidRelease as exc:
             log.warning("the node asks its controller for the release: %s", exc)
 
@@ -63,7 +80,10 @@ class ReleaseRecord:
         return next((ref for ref in self.content.used if not self._kills(ref)), None)
 
     def keep_limits(self, limits: bytes) -> None:
-        """Save the owner's limits. If the disk is full, delete the old ones, so that the next start fails closed."""
+        """Save the owner's limits.
+
+        If the disk is full, delete the old ones, so that the next start fails closed.
+        """
         self.limits = limits or self.limits
         try:
             write_if_changed(self._limits_path, self.limits)
@@ -77,18 +97,25 @@ class ReleaseRecord:
             raise InvalidRelease(KILLS.format(ref.number))
 
     def begin_probation(self, ref: ReleaseRef) -> None:
-        """Count a death before the node loads or uses a release. The first release is exempt, as the node cannot serve without it."""
+        """Count a death before the node loads or uses a release.
+
+        The first release is exempt, as the node cannot serve without it.
+        """
         deaths = self.content.deaths
-        if ref.sha256 == self._on_probation:  # its death is counted already, so only the clock starts again
+        # Its death is counted already, so only the clock starts again.
+        if ref.sha256 == self._on_probation:
             self._passes_at_s = math.inf
-        elif self.last is not None and (ref not in self.content.used or ref.sha256 in deaths):  # it has not passed a probation
+        # It has not passed a probation.
+        elif self.last is not None and (ref not in self.content.used or ref.sha256 in deaths):
             self._end_probation()
             deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
             self._on_probation = ref.sha256
             self._save()
 
     def end_loading(self, at_s: float) -> None:
-        """Start the clock of the probation, because the release is loaded or has failed with an error."""
+        """Start the clock of the probation, because the release is loaded or has failed with an
+        error.
+        """
         self._passes_at_s = min(self._passes_at_s, at_s + PROBATION_S)
 
     def is_due(self, at_s: float) -> bool:
@@ -98,7 +125,8 @@ class ReleaseRecord:
     def update(self, at_s: float) -> None:
         """End a probation that the node has survived, and write what the disk has refused before."""
         if at_s >= self._passes_at_s:
-            if self._on_probation:  # the machine may have been mended, so a rollback may try the others again
+            # The machine may have been mended, so a rollback may try the others again.
+            if self._on_probation:
                 self.content.deaths.clear()
             self._end_probation()
         self._save()
@@ -109,12 +137,18 @@ class ReleaseRecord:
         self._passes_at_s = math.inf
 
     def keep(self, ref: ReleaseRef) -> None:
-        """Record that the node uses this release, so that it starts with it next time. The release before it stays as a reserve."""
+        """Record that the node uses this release, so that it starts with it next time.
+
+        The release before it stays as a reserve.
+        """
         self.content.used = list(dict.fromkeys([ref, self.last or ref, *self.content.used]))[:2]
         self._save()
 
     def stop(self) -> None:
-        """Take back the counted death at a clean shutdown. The probation continues at the next start, which may have new settings."""
+        """Take back the counted death at a clean shutdown.
+
+        The probation continues at the next start, which may have new settings.
+        """
         if self._on_probation:
             self.content.deaths[self._on_probation] -= 1
             self._save()
@@ -130,5 +164,11 @@ class ReleaseRecord:
             self.is_saved = True
 
     def _kills(self, ref: ReleaseRef) -> bool:
-        """Whether the release is refused. The one on probation is not, because this process still runs with it."""
-        return ref.sha256 != self._on_probation and self.content.deaths.get(ref.sha256, 0) >= MAX_DEATHS
+        """Whether the release is refused.
+
+        The one on probation is not, because this process still runs with it.
+        """
+        return (
+            ref.sha256 != self._on_probation
+            and self.content.deaths.get(ref.sha256, 0) >= MAX_DEATHS
+        )

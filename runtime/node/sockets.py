@@ -1,7 +1,9 @@
-"""The sockets of a node's process: they turn arriving messages into events, and perform Send and Connect.
+"""The sockets of a node's process: they turn arriving messages into events, and perform Send and
+Connect.
 
-Clients and downstream nodes connect to one listening ZeroMQ socket, the router. Their messages have the source "down".
-The node has a dealer socket for each upstream peer ("up") and each controller. A dealer's monitor tells when its connection opens or closes.
+Clients and downstream nodes connect to one listening ZeroMQ socket, the router. Their messages have
+the source "down". The node has a dealer socket for each upstream peer ("up") and each controller. A
+dealer's monitor tells when its connection opens or closes.
 """
 
 from __future__ import annotations
@@ -13,7 +15,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from drlctl.runtime.core.events import Connect, ConnectionChanged, Event, NotUnderstood, Received, Rejected, Send, Source
+from drlctl.runtime.core.events import (
+    Connect,
+    ConnectionChanged,
+    Event,
+    NotUnderstood,
+    Received,
+    Rejected,
+    Send,
+    Source,
+)
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.messages import Refused, Work
@@ -29,7 +40,8 @@ DRAIN_MESSAGES = 64
 REPLACE_AFTER_S = 10.0
 """A connection is replaced when its peer has been lost for this long."""
 CONTROLLER_LOOK_S = 1.5
-"""Shortest time between two checks of the connection to the controller, for which no request waits."""
+"""Shortest time between two checks of the connection to the controller, for which no request waits.
+"""
 
 
 class _Outgoing(NamedTuple):
@@ -39,9 +51,14 @@ class _Outgoing(NamedTuple):
 
 
 class NodeSockets:
-    """The socket on which a node listens, and one for each peer and controller. Call `close` at the end."""
+    """The socket on which a node listens, and one for each peer and controller.
 
-    def __init__(self, context: Context, listen: str, permissions: Permissions, silence_s: float) -> None:
+    Call `close` at the end.
+    """
+
+    def __init__(
+        self, context: Context, listen: str, permissions: Permissions, silence_s: float
+    ) -> None:
         """`silence_s`: the silence after which a peer counts as lost."""
         self._replace_after_s = silence_s + REPLACE_AFTER_S
         self.router = context.open_router(listen)
@@ -55,11 +72,16 @@ class NodeSockets:
         self._controller_look_at_s = 0.0
 
     def count_traffic(self, exempt: str) -> int:
-        """Total bytes of traffic so far with the addresses to which the node has connected, except `exempt`."""
+        """Total bytes of traffic so far with the addresses to which the node has connected, except
+        `exempt`.
+        """
         return round(sum(map(traffic_bytes.__getitem__, self._addresses - {exempt})))
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
-        """Connect to a peer or a controller. Events have its `address`, even if another is used `instead`. Raises InvalidConfig."""
+        """Connect to a peer or a controller.
+
+        Events have its `address`, even if another is used `instead`. Raises InvalidConfig.
+        """
         dealer = self._dealers[source, address] = self._context.open_dealer(
             instead or address.decode(), is_watched=True, counts_attempts=True
         )
@@ -69,18 +91,27 @@ class NodeSockets:
             self.poller.add(endpoint)
 
     def redirect(self, source: Source, address: bytes, instead: str) -> list[ConnectionChanged]:
-        """Move a connection to the address `instead`, or close it if that is "". Returns the event that the old connection has closed."""
+        """Move a connection to the address `instead`, or close it if that is "".
+
+        Returns the event that the old connection has closed.
+        """
         dealer = self._dealers.get((source, address))
         if instead == (dealer.address if dealer is not None else ""):
             return []
         if dealer is not None:
             self._remove(source, address)
+
         try:
             if instead:
                 self.add(source, address, instead)
         except InvalidConfig as exc:
             log.warning("cannot connect to another address: %s", exc)
-        return [ConnectionChanged(source=source, peer=address, change="closed", at_s=time.perf_counter())]
+
+        return [
+            ConnectionChanged(
+                source=source, peer=address, change="closed", at_s=time.perf_counter()
+            )
+        ]
 
     def _remove(self, source: Source, address: bytes) -> None:
         dealer = self._dealers.pop((source, address))
@@ -90,7 +121,10 @@ class NodeSockets:
         dealer.close()
 
     def connect(self, connect: Connect) -> None:
-        """Connect to exactly these upstream peers, and close the connections to others. An edge without a valid address never answers."""
+        """Connect to exactly these upstream peers, and close the connections to others.
+
+        An edge without a valid address never answers.
+        """
         known = {address for source, address in self._dealers if source == "up"}
         for address in known - connect.addresses:
             self._remove("up", address)
@@ -110,7 +144,8 @@ class NodeSockets:
         """Send a message. Returns whether a socket has accepted it."""
         try:
             frames = seal(send.message, send.payload)
-        except (OverflowError, TypeError, ValueError) as exc:  # a programming error must not end the node
+        # A programming error must not end the node.
+        except (OverflowError, TypeError, ValueError) as exc:
             log.error("cannot encode %s: %s", type(send.message).__name__, exc)
             return False
         if send.target == "down":
@@ -119,26 +154,40 @@ class NodeSockets:
         return dealer is not None and dealer.send(frames)
 
     def read(self, endpoint: Endpoint) -> list[Event]:
-        """The events for the next message or connection change of an endpoint that the poller has returned."""
+        """The events for the next message or connection change of an endpoint that the poller has
+        returned.
+        """
         if endpoint is self.router:
             received = self.router.recv()
             return [] if received is None else [self._make_event("down", *received)]
         if endpoint not in self._by_endpoint:  # an earlier event has closed it
             return []
+
         source, address, dealer = self._by_endpoint[endpoint]
         if endpoint is dealer:
             frames = dealer.recv()
             return [] if frames is None else [self._make_event(source, address, frames)]
+
         change = dealer.read_change()
         found: list[Event] = []
         if change == "closed":  # responses may have arrived before the end
-            found += [self._make_event(source, address, frames) for frames in islice(iter(dealer.recv, None), DRAIN_MESSAGES)]
+            found += [
+                self._make_event(source, address, frames)
+                for frames in islice(iter(dealer.recv, None), DRAIN_MESSAGES)
+            ]
         if change in ("opened", "closed"):
-            found.append(ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter()))
+            found.append(
+                ConnectionChanged(
+                    source=source, peer=address, change=change, at_s=time.perf_counter()
+                )
+            )
         return found
 
     def report_moving(self, at_s: float) -> list[ConnectionChanged]:
-        """An event for each connection on which an incomplete message makes progress. It also replaces connections that stay silent."""
+        """An event for each connection on which an incomplete message makes progress.
+
+        It also replaces connections that stay silent.
+        """
         with_controller = at_s >= self._controller_look_at_s
         if with_controller:
             self._controller_look_at_s = at_s + CONTROLLER_LOOK_S
@@ -148,7 +197,9 @@ class NodeSockets:
             if (source == "up" or with_controller) and dealer.look(self._replace_after_s, at_s)
         ]
 
-    def _make_event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:
+    def _make_event(
+        self, source: Source, peer: bytes, frames: list[Frame]
+    ) -> Received | Rejected | NotUnderstood:
         at_s = time.perf_counter()
         try:
             message, payload = unseal(frames)
@@ -157,14 +208,25 @@ class NodeSockets:
                 return NotUnderstood(source=source, sender=peer.decode(), error=exc, at_s=at_s)
             # Tell the sender that this node has another version of the protocol.
             self.router.send(peer, [NOTICE])
-            return NotUnderstood(source=source, sender=self.router.sender.name if self.router.sender else "", error=exc, at_s=at_s)
+            return NotUnderstood(
+                source=source,
+                sender=self.router.sender.name if self.router.sender else "",
+                error=exc,
+                at_s=at_s,
+            )
         except MalformedMessage as exc:
             log.debug("malformed message from %s: %s", source, exc)
             return Rejected(at_s=at_s)
+
         sender = self.router.sender if source == "down" else None
         refusal = self._permissions.find_refusal(source, message, sender)
         if not refusal:
-            if isinstance(message, Work) and message.member and sender and "edge" not in sender.roles:
+            if (
+                isinstance(message, Work)
+                and message.member
+                and sender
+                and "edge" not in sender.roles
+            ):
                 message = replace(message, member="")  # a device must not claim the shares of many
             return Received(
                 source=source,
@@ -175,6 +237,7 @@ class NodeSockets:
                 peer=peer,
                 member=sender.name if sender else "",
             )
+
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))

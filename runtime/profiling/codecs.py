@@ -22,7 +22,10 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes, seal
 
 TIMED_EXAMPLES = 40
-"""Most examples on which bytes and times are measured.  Fewer are used if their tensors would exceed TIMED_BYTES."""
+"""Most examples on which bytes and times are measured.
+
+Fewer are used if their tensors would exceed TIMED_BYTES.
+"""
 TIMED_BYTES = 256 << 20
 REPEATS = 3
 
@@ -38,22 +41,38 @@ def profile_codecs(
     losses: Mapping[str, float],
     of_input: dict[str, tuple[int, np.ndarray]],
 ) -> dict[str, CodecProfile]:
-    """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.
+    """Codec -> its measurements at every cut of a variant. All tiers get the times of this host.
 
     `examples`: split -> its examples.
     `losses`: codec -> share of the correct predictions that it makes wrong.
     Lossy codecs that are not in `losses` are tested on every example, at every cut.
-    `of_input`: codec -> the bytes that it adds at cut 0, and its seconds there.  All variants share these, and the first fills them in.
+    `of_input`: codec -> the bytes that it adds at cut 0, and its seconds there. All variants share
+    these, and the first fills them in.
     """
     has_files = examples[SPLITS[0]].count_file_bytes() is not None
     measured_cuts = range(engine.manifest.num_stages + 1)
-    # Codec -> the cuts at which it is measured. Its other cuts keep their plain size, and take no time.
-    cuts = {codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)] for codec in codecs}
-    correct = {split: _grade_predictions(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
-    num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
+    # Codec -> the cuts at which it is measured. Its other cuts keep their plain size, and take no
+    # time.
+    cuts = {
+        codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)]
+        for codec in codecs
+    }
+    correct = {
+        split: _grade_predictions(engine, variant, cuts, part, measured.correct[split], losses)
+        for split, part in examples.items()
+    }
+    num_timed = min(
+        TIMED_EXAMPLES,
+        len(examples[SPLITS[0]].labels),
+        max(1, TIMED_BYTES // sum(measured.cut_bytes)),
+    )
     last = max((cut for found in cuts.values() for cut in found), default=0)
+
     # timed[example][cut] is the list of that cut's tensors.
-    timed = [engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
+    timed = [
+        engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last)
+        for index in range(num_timed)
+    ]
     profiles = {}
     for codec in codecs:
         sizes = np.array(measured.cut_bytes)
@@ -62,10 +81,16 @@ def profile_codecs(
             known = of_input if cut == 0 else {}
             if codec not in known:
                 samples = [activations[cut] for activations in timed]
-                mean_bytes = np.mean([count_work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])
+                mean_bytes = np.mean(
+                    [
+                        count_work_bytes(engine.manifest, variant, cut, sample, codec)
+                        for sample in samples
+                    ]
+                )
                 known[codec] = round(float(mean_bytes)) - sizes[cut], time_codec(codec, samples)
             added_bytes, seconds[:, cut] = known[codec]
             sizes[cut] += added_bytes
+
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes.tolist()),
             encode_s=dict.fromkeys(TIERS, tuple(seconds[0].tolist())),
@@ -76,7 +101,9 @@ def profile_codecs(
 
 
 def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
-    """Seconds to encode and to decode the tensors of one request, float64 [2]: medians over the samples of each one's fastest run."""
+    """Seconds to encode and to decode the tensors of one request, float64 [2]: medians over the
+    samples of each one's fastest run.
+    """
     seconds = np.empty((REPEATS, len(samples), 2))
     for repeat in range(REPEATS):
         for index, sample in enumerate(samples):
@@ -86,23 +113,39 @@ def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
 
 
 def _applies(codec: str, cut: int, *, files: bool) -> bool:
-    """Whether the codec changes what is sent at the cut.  `files`: inputs are image files, which only codecs for images encode anew."""
+    """Whether the codec changes what is sent at the cut.
+
+    `files`: inputs are image files, which only codecs for images encode anew.
+    """
     if is_for_images(codec):
         return cut == 0
     return cut > 0 or not files
 
 
-def count_work_bytes(manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY) -> int:
+def count_work_bytes(
+    manifest: Manifest, variant: str, cut: int, tensors: Tensors, codec: str = IDENTITY
+) -> int:
     """Size of a Work message with the tensors of this cut, header included."""
     exit = len(manifest.exit_ends) - 1
-    decision = Decision(model=manifest.model, variant=variant, cuts=(cut, manifest.num_stages), exit=exit, codec=codec)
-    work = Work(request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version)
+    decision = Decision(
+        model=manifest.model,
+        variant=variant,
+        cuts=(cut, manifest.num_stages),
+        exit=exit,
+        codec=codec,
+    )
+    work = Work(
+        request_id=1 << 30, decision=decision, stage=cut, budget_s=0.1, version=manifest.version
+    )
     return count_frame_bytes(seal(work, pack(tensors, codec)))
 
 
 def count_plain_bytes(manifest: Manifest, variant: str) -> tuple[int, ...]:
     """Size of a Work message without a codec at each cut."""
-    return tuple(count_work_bytes(manifest, variant, cut, _make_zeros(specs)) for cut, specs in enumerate(manifest.variants[variant].cuts))
+    return tuple(
+        count_work_bytes(manifest, variant, cut, _make_zeros(specs))
+        for cut, specs in enumerate(manifest.variants[variant].cuts)
+    )
 
 
 def _make_zeros(specs: Sequence[TensorSpec]) -> Tensors:
@@ -110,15 +153,26 @@ def _make_zeros(specs: Sequence[TensorSpec]) -> Tensors:
 
 
 def _grade_predictions(
-    engine: Engine, variant: str, cuts: Mapping[str, Sequence[int]], examples: Examples, plain: tuple[str, ...], losses: Mapping[str, float]
+    engine: Engine,
+    variant: str,
+    cuts: Mapping[str, Sequence[int]],
+    examples: Examples,
+    plain: tuple[str, ...],
+    losses: Mapping[str, float],
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
-    """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with this codec."""
+    """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with
+    this codec.
+    """
     ends = engine.manifest.exit_ends
     kind = make_prediction_kind(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
-    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the correct predictions without a codec.
-    right = {codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy}
-    # A codec with an estimated loss is not run: that share of the correct predictions is marked wrong.
+    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the correct predictions
+    # without a codec.
+    right = {
+        codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy
+    }
+    # A codec with an estimated loss is not run: that share of the correct predictions is marked
+    # wrong.
     for codec, loss in losses.items():
         for cut in cuts[codec]:
             for row in right[codec][cut]:
@@ -132,11 +186,16 @@ def _grade_predictions(
         for codec in tested:
             for cut in cuts[codec]:
                 decoded = unpack(pack(activations[cut], codec)).tensors
-                if all((one == other).all() for one, other in zip(decoded, activations[cut], strict=True)):
+                if all(
+                    (one == other).all()
+                    for one, other in zip(decoded, activations[cut], strict=True)
+                ):
                     continue  # the codec left them unchanged, for example integers
                 for exit, end in enumerate(ends):
                     if cut < end:
-                        right[codec][cut, exit, index] = kind.is_right(engine.run(variant, cut, end, exit, decoded), examples.labels[index])
+                        right[codec][cut, exit, index] = kind.is_right(
+                            engine.run(variant, cut, end, exit, decoded), examples.labels[index]
+                        )
 
     map_in_threads(answer_example, range(len(examples.labels) if tested else 0))
     return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}

@@ -1,9 +1,11 @@
 """Measurement of the time that nodes take to inspect inputs, for caches and filters.
 
-To inspect an input is to compute its fingerprint, the key for a look-up in the result cache, or its thumbnail, which the frame filter
-compares with that of an earlier frame. So the `lookup` functions time only the fingerprint. profiler.py puts the times into a profile.
+To inspect an input is to compute its fingerprint, the key for a look-up in the result cache, or its
+thumbnail, which the frame filter compares with that of an earlier frame. So the `lookup` functions
+time only the fingerprint. profiler.py puts the times into a profile.
 
-They are measured on this host. The shortest of many inspections counts, to exclude the host's noise.
+They are measured on this host. The shortest of many inspections counts, to exclude the host's
+noise.
 """
 
 from __future__ import annotations
@@ -32,26 +34,40 @@ def measure_lookup_s(inputs: Sequence[np.ndarray]) -> float:
     return _time_inspection_s(inputs, digest=True)
 
 
-def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, file_for: Manifest | None = None) -> float:
-    """Seconds for the thumbnail of one of these inputs; 0 if they are not images.  `file_for`: the model, if they are image files."""
+def measure_thumbnail_s(
+    inputs: Sequence[np.ndarray], side: int, file_for: Manifest | None = None
+) -> float:
+    """Seconds for the thumbnail of one of these inputs; 0 if they are not images.
+
+    `file_for`: the model, if they are image files.
+    """
     try:
-        return _time_inspection_s(inputs, thumbnail_side=side, framing=file_for and file_for.framing)
+        return _time_inspection_s(
+            inputs, thumbnail_side=side, framing=file_for and file_for.framing
+        )
     except InvalidTensor:
         return 0.0
 
 
 def measure_payload_lookup_s() -> tuple[float, float]:
-    """(seconds for the fingerprint of any payload, additional seconds per byte), from a small and a large payload."""
+    """(seconds for the fingerprint of any payload, additional seconds per byte), from a small and a
+    large payload.
+    """
     small_s, large_s = (
-        _time_inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True) for size in (SMALL_BYTES, LARGE_BYTES)
+        _time_inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True)
+        for size in (SMALL_BYTES, LARGE_BYTES)
     )
     per_byte_s = max(0.0, large_s - small_s) / (LARGE_BYTES - SMALL_BYTES)
     return max(0.0, small_s - per_byte_s * SMALL_BYTES), per_byte_s
 
 
 def _time_inspection_s(inputs: Iterable[np.ndarray], **wanted: Any) -> float:
-    """Shortest time to inspect one of the inputs with these options of `Inspect`. Raises InvalidInput."""
+    """Shortest time to inspect one of the inputs with these options of `Inspect`.
+
+    Raises InvalidInput.
+    """
     jobs = (
-        Inspect(request_id=0, payload=pack([each]), **{"digest": False, **wanted}) for each in itertools.islice(inputs, NUM_INSPECTIONS)
+        Inspect(request_id=0, payload=pack([each]), **{"digest": False, **wanted})
+        for each in itertools.islice(inputs, NUM_INSPECTIONS)
     )
     return min(timeit(partial(inspect_input, job), number=1) for job in jobs)

@@ -1,11 +1,13 @@
 """The profile: measurements of a model on device, edge and cloud, as a readable JSON file.
 
-This module has the format, and measures nothing.  Simulators and heuristics read profiles.  A profile starts with the times of the host
-that built the model (reference.py).  These are scaled to the speeds that the nodes report, and corrected by measured requests.
-A profile can also come from a table, a CSV file of measurements that were made elsewhere (tables/).
+This module has the format, and measures nothing. Simulators and heuristics read profiles. A profile
+starts with the times of the host that built the model (reference.py). These are scaled to the
+speeds that the nodes report, and corrected by measured requests. A profile can also come from a
+table, a CSV file of measurements that were made elsewhere (tables/).
 
-`Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the cuts 0..S, and cut 0 is its input.
-A split is a part of the model's examples, such as "validation" or "test".  A head is the layers that compute an exit's prediction.
+`Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the
+cuts 0..S, and cut 0 is its input. A split is a part of the model's examples, such as "validation"
+or "test". A head is the layers that compute an exit's prediction.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from drlctl.runtime.training.profile.job_profile import JobProfile
 
 SCHEMA = 2
 Factors = Mapping[str, float]
-"""Tier -> factor on the time of its computations.  A tier without one keeps its speed."""
+"""Tier -> factor on the time of its computations. A tier without one keeps its speed."""
 
 
 class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,16 +46,27 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     """tier -> seconds to encode the tensors of each cut there, emulated slowdown included."""
     decode_s: dict[str, tuple[float, ...]]
     correct: dict[str, tuple[tuple[str, ...], ...]]
-    """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for lossless codecs."""
+    """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for
+    lossless codecs.
+    """
 
     def scale_times(self, factors: Factors) -> CodecProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
-        return replace(self, encode_s=scale_tier_times(self.encode_s, factors), decode_s=scale_tier_times(self.decode_s, factors))
+        return replace(
+            self,
+            encode_s=scale_tier_times(self.encode_s, factors),
+            decode_s=scale_tier_times(self.decode_s, factors),
+        )
 
 
-def scale_tier_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> dict[str, tuple[float, ...]]:
+def scale_tier_times(
+    seconds: Mapping[str, tuple[float, ...]], factors: Factors
+) -> dict[str, tuple[float, ...]]:
     """Times by tier, multiplied by the tier's factor if it has one."""
-    return {tier: tuple(value * factors.get(tier, 1.0) for value in values) for tier, values in seconds.items()}
+    return {
+        tier: tuple(value * factors.get(tier, 1.0) for value in values)
+        for tier, values in seconds.items()
+    }
 
 
 class StagesCost(msgspec.Struct, frozen=True):
@@ -67,7 +80,10 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Measurements of one variant."""
 
     stage_s: dict[str, tuple[float, ...]]
-    """tier -> seconds of each stage there, emulated slowdown included. Empty for a tier that is in `runs` or missing from the table."""
+    """tier -> seconds of each stage there, emulated slowdown included.
+
+    Empty for a tier that is in `runs` or missing from the table.
+    """
     head_s: dict[str, tuple[float, ...]]
     """tier -> seconds of the head of each exit there."""
     providers: dict[str, tuple[str, ...]] = {}
@@ -81,33 +97,57 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     leakage: tuple[float, ...]
     """Distance correlation between the raw input and the tensors of cut k, 0..S. 1 for cut 0.
 
-    Source: Szekely, Rizzo, Bakirov, Annals of Statistics 2007, definition 4 (biased sample statistic).
+    Source: Szekely, Rizzo, Bakirov, Annals of Statistics 2007, definition 4 (biased sample
+    statistic).
     """
     size_bytes: int
     codecs: dict[str, CodecProfile] = {}
     """The codecs that the scenario allows, except identity."""
     reconstruction_nmse: tuple[float, ...] = ()
-    """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself, 1 for the mean image.
+    """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself,
+    1 for the mean image.
 
-    Empty unless measured with `drlctl profile --privacy`. Source: runtime/models/privacy/reconstruction.py.
+    Empty unless measured with `drlctl profile --privacy`. Source:
+    runtime/models/privacy/reconstruction.py.
     """
     reconstruction_ssim: tuple[float, ...] = ()
-    """Structural similarity between the input and the attacker's reconstruction: 1 for the input itself. Empty unless measured."""
+    """Structural similarity between the input and the attacker's reconstruction: 1 for the input
+    itself.
+
+    Empty unless measured.
+    """
     batch_fixed_fraction: float | None = None
-    """Share of a run's time that a batch takes only once (runtime/inference/batching.py, `estimate_batch_s`); None: not measured."""
+    """Share of a run's time that a batch takes only once (runtime/inference/batching.py,
+    `estimate_batch_s`); None: not measured.
+    """
     exit_taken: dict[str, str] = {}
-    """split -> a digit per example: the first exit with enough confidence, or the last. Empty if thresholds were not calibrated."""
+    """split -> a digit per example: the first exit with enough confidence, or the last.
+
+    Empty if thresholds were not calibrated.
+    """
     checks: dict[str, tuple[tuple[float, ...], ...]] = {}
-    """split -> exit -> a check for each example (runtime/inference/calibration.py). Empty for an exit that begins no cascade."""
+    """split -> exit -> a check for each example (runtime/inference/calibration.py).
+
+    Empty for an exit that begins no cascade.
+    """
     stage_joules: dict[str, tuple[float, ...]] = {}
-    """tier -> joules of each stage there, from a table. Without any, the energy is modelled (runtime/energy/model.py)."""
+    """tier -> joules of each stage there, from a table.
+
+    Without any, the energy is modelled (runtime/energy/model.py).
+    """
     runs: dict[str, dict[str, StagesCost]] = {}
-    """tier -> stages ("2-5") -> their cost together, from a table. Such a tier runs only stages that were measured together."""
+    """tier -> stages ("2-5") -> their cost together, from a table.
+
+    Such a tier runs only stages that were measured together.
+    """
 
     def scale_times(self, factors: Factors) -> VariantProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
         runs = {
-            tier: {key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
+            tier: {
+                key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules)
+                for key, run in measured.items()
+            }
             for tier, measured in self.runs.items()
         }
         return replace(
@@ -119,9 +159,17 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def can_run(self, cuts: tuple[int, int], end: int) -> bool:
-        """Whether every tier's part of the first `end` stages was measured there.  Without tables this is always so."""
+        """Whether every tier's part of the first `end` stages was measured there.
+
+        Without tables this is always so.
+        """
         return all(
-            start == stop or (name_segment(start, stop) in self.runs[tier] if tier in self.runs else bool(self.stage_s.get(tier)))
+            start == stop
+            or (
+                name_segment(start, stop) in self.runs[tier]
+                if tier in self.runs
+                else bool(self.stage_s.get(tier))
+            )
             for tier, start, stop in list_tier_stages(cuts, end)
         )
 
@@ -140,7 +188,9 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_energy(self) -> bool:
         """Whether the profile has measured energies, which come from a table."""
-        return bool(self.stage_joules) or any(run.joules for runs in self.runs.values() for run in runs.values())
+        return bool(self.stage_joules) or any(
+            run.joules for runs in self.runs.values() for run in runs.values()
+        )
 
     def joules(self, cuts: tuple[int, int], end: int) -> float:
         """Measured energy of the first `end` stages on all tiers that the table has energies of."""
@@ -161,12 +211,17 @@ def list_tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, 
 
 
 class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Inputs that are image files. They have different sizes, and are decoded where the first stage runs."""
+    """Inputs that are image files.
+
+    They have different sizes, and are decoded where the first stage runs.
+    """
 
     num_bytes: dict[str, tuple[int, ...]]
     """split -> size of each example's file."""
     decode_s: dict[str, tuple[float, float]]
-    """tier -> (seconds for any file, additional seconds per byte) of decoding there, emulated slowdown included."""
+    """tier -> (seconds for any file, additional seconds per byte) of decoding there, emulated
+    slowdown included.
+    """
 
     def compute_mean_bytes(self, split: str) -> float:
         """Mean size of the split's files."""
@@ -186,7 +241,10 @@ class LinkProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Overheads(msgspec.Struct, frozen=True, kw_only=True):
-    """Overhead of a request beyond computation and links, in seconds. Medians of live measurements minus predictions."""
+    """Overhead of a request beyond computation and links, in seconds.
+
+    Medians of live measurements minus predictions.
+    """
 
     base_s: float = 0.0
     """For any request: client, decision, preprocessing, queue, postprocessing."""
@@ -202,11 +260,17 @@ class Cores(msgspec.Struct, frozen=True):
     number: int = 1
     """Requests that it computes at the same time."""
     speedup: float = 1.0
-    """Speed-up of a request that runs alone on several threads. Profiled times include it; other requests take this many times as long."""
+    """Speed-up of a request that runs alone on several threads.
+
+    Profiled times include it; other requests take this many times as long.
+    """
 
     def __post_init__(self) -> None:
         if not 1 <= self.speedup <= self.number <= 1024:
-            raise InvalidProfile(f"expected 1 <= speedup <= number of cores <= 1024, got {self.speedup} and {self.number}")
+            raise InvalidProfile(
+                f"expected 1 <= speedup <= number of cores <= 1024, got {self.speedup} and"
+                f" {self.number}"
+            )
 
     @property
     def load_factor(self) -> float:
@@ -231,17 +295,31 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         """The machine in words."""
         where = f" on {self.host} ({self.processor})" if self.host else ""
         if self.cores.number > 1:
-            at_once = f", or {self.full_model_s * self.cores.speedup * 1e3:.1f} ms for {self.cores.number} at once"
+            at_once = (
+                f", or {self.full_model_s * self.cores.speedup * 1e3:.1f} ms for"
+                f" {self.cores.number} at once"
+            )
         else:
             at_once = ""
-        return f"{self.full_model_s * 1e3:.1f} ms for the full model{at_once}{', EMULATED' if self.emulated else ''}{where}"
+
+        return (
+            f"{self.full_model_s * 1e3:.1f} ms for the full"
+            f" model{at_once}{', EMULATED' if self.emulated else ''}{where}"
+        )
 
 
 class SpeedTrace(msgspec.Struct, frozen=True):
-    """How the machines' speeds vary over time.  Simulated nodes replay it in a loop, and predictions know nothing of it."""
+    """How the machines' speeds vary over time.
 
-    time_factors: Annotated[tuple[tuple[Positive, Positive, Positive], ...], msgspec.Meta(min_length=1)] = ((1.0, 1.0, 1.0),)
-    """For each step, how many times as long as profiled a computation takes that starts then, on device, edge and cloud."""
+    Simulated nodes replay it in a loop, and predictions know nothing of it.
+    """
+
+    time_factors: Annotated[
+        tuple[tuple[Positive, Positive, Positive], ...], msgspec.Meta(min_length=1)
+    ] = ((1.0, 1.0, 1.0),)
+    """For each step, how many times as long as profiled a computation takes that starts then, on
+    device, edge and cloud.
+    """
     step_s: Annotated[float, msgspec.Meta(ge=1e-6)] = 1.0
 
 
@@ -251,11 +329,17 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     schema: int = SCHEMA
     model: str
     model_version: str = ""
-    """`Manifest.version` at the measurement. Empty: not checked, as for tables and the profiles that come with drlctl."""
+    """`Manifest.version` at the measurement.
+
+    Empty: not checked, as for tables and the profiles that come with drlctl.
+    """
     scenario: str
     """The scenario during the measurement."""
     scenario_digest: str
-    """SHA-256 of its topology. Scenarios with the same one use the profile as it is (envs/pairing.py)."""
+    """SHA-256 of its topology.
+
+    Scenarios with the same one use the profile as it is (envs/pairing.py).
+    """
     measured_on: str
     measured_at: str
     """ISO 8601."""
@@ -270,11 +354,15 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: dict[str, int]
     """tier -> peak resident set size of its node."""
     lookup_s: float = 0.0
-    """Seconds for the fingerprint of a raw input on the device, emulated slowdown included; 0: not measured."""
+    """Seconds for the fingerprint of a raw input on the device, emulated slowdown included; 0: not
+    measured.
+    """
     thumbnail_s: float = 0.0
     """Seconds for the thumbnail of a frame on the device; 0: not measured."""
     edge_lookup_s: float = 0.0
-    """Seconds for the fingerprint of any payload on the edge, emulated slowdown included; 0: not measured."""
+    """Seconds for the fingerprint of any payload on the edge, emulated slowdown included; 0: not
+    measured.
+    """
     edge_lookup_s_per_byte: float = 0.0
     """Additional seconds per byte of the payload."""
     takes_images: bool = msgspec.field(name="takes_pictures", default=False)
@@ -296,25 +384,35 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     of_running_nodes: bool = False
     """Whether the measurement used a site's running nodes, rather than nodes started for it."""
     table: str = ""
-    """The table that the measurements come from (runtime/profiling/tables). Such a model has no network that could run. Empty: measured."""
+    """The table that the measurements come from (runtime/profiling/tables).
+
+    Such a model has no network that could run. Empty: measured.
+    """
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
     speeds: tuple[Speed, Speed, Speed] | None = None
-    """Speeds of device, edge and cloud, by which the manifest's times were scaled (runtime/profiling/reference.py); None: fixed times."""
+    """Speeds of device, edge and cloud, by which the manifest's times were scaled
+    (runtime/profiling/reference.py); None: fixed times.
+    """
     has_cloud: bool = True
-    """False for a system of device and edge.  Its simulated device never reaches a cloud."""
+    """False for a system of device and edge. Its simulated device never reaches a cloud."""
     evidence: dict[str, Evidence] | None = None
     """A copy of `Manifest.evidence`."""
     speed_trace: SpeedTrace = SpeedTrace()
 
     def scale_times(self, factors: Factors) -> Profile:
-        """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""
+        """A copy in which all computation times of a tier, including its machine's, are multiplied
+        by the tier's factor.
+        """
         device = factors.get("device", 1.0)
         edge = factors.get("edge", 1.0)
         return replace(
             self,
             variants={name: info.scale_times(factors) for name, info in self.variants.items()},
-            machines={tier: replace(one, full_model_s=one.full_model_s * factors.get(tier, 1.0)) for tier, one in self.machines.items()},
+            machines={
+                tier: replace(one, full_model_s=one.full_model_s * factors.get(tier, 1.0))
+                for tier, one in self.machines.items()
+            },
             files=self.files and self.files.scale_times(factors),
             lookup_s=self.lookup_s * device,
             thumbnail_s=self.thumbnail_s * device,
@@ -323,7 +421,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def find_cores(self, topology: Topology, tier: Tier, node: str = "") -> Cores:
-        """The cores of a tier's default machine, or of one node. The topology's values take precedence over the measured ones."""
+        """The cores of a tier's default machine, or of one node.
+
+        The topology's values take precedence over the measured ones.
+        """
         config = topology.get_machine(tier, node)
         measured = self.machines[tier].cores if tier in self.machines else Cores()
         number = config.choose_cores(measured.number)
@@ -333,8 +434,9 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """Raise InvalidProfile if the model is only a table."""
         if self.table:
             raise InvalidProfile(
-                f"{self.model!r} is only a table of measurements ({self.table}), so no node can run it; simulate it instead, with"
-                " `drlctl train` or `drlctl evaluate --simulated`, or add its network with `drlctl models add` and measure that"
+                f"{self.model!r} is only a table of measurements ({self.table}), so no node can run"
+                " it; simulate it instead, with `drlctl train` or `drlctl evaluate --simulated`,"
+                " or add its network with `drlctl models add` and measure that"
             )
 
     def describe_steal(self) -> list[str]:
@@ -342,15 +444,25 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         if self.host_steal is None or not is_disturbed(self.host_steal):
             return []
         return [
-            f"steal time was {self.host_steal:.0%} while the profile was measured, in the best of several attempts: predictions from it"
-            " may be inaccurate; profile again when the host is less busy"
+            (
+                f"steal time was {self.host_steal:.0%} while the profile was measured, in the best"
+                " of several attempts: predictions from it may be inaccurate; profile again when"
+                " the host is less busy"
+            )
         ]
 
-    def find_parts_factor(self, tier: Tier, variant: str, num_stages: int, has_early_exits: bool) -> float:
-        """The tier's `Speed.find_parts_factor` for a segment of `num_stages` stages; 1 if the profile has fixed times."""
+    def find_parts_factor(
+        self, tier: Tier, variant: str, num_stages: int, has_early_exits: bool
+    ) -> float:
+        """The tier's `Speed.find_parts_factor` for a segment of `num_stages` stages.
+
+        The result is 1 if the profile has fixed times.
+        """
         if self.speeds is None:
             return 1.0
-        return self.speeds[TIERS.index(tier)].find_parts_factor(variant, num_stages == self.num_stages and not has_early_exits)
+        return self.speeds[TIERS.index(tier)].find_parts_factor(
+            variant, num_stages == self.num_stages and not has_early_exits
+        )
 
     def describe_providers(self) -> list[str]:
         """A line for each tier that computed with other execution providers than the CPU's."""
@@ -358,7 +470,12 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         for tier in TIERS:
             used = {name: info.providers.get(tier, ()) for name, info in self.variants.items()}
             if any(set(names) - {CPU} for names in used.values()):
-                lines.append(f"{tier} computes " + ", ".join(f"{name} with {' and '.join(names)}" for name, names in used.items()))
+                lines.append(
+                    f"{tier} computes "
+                    + ", ".join(
+                        f"{name} with {' and '.join(names)}" for name, names in used.items()
+                    )
+                )
         return lines
 
     @property
@@ -375,8 +492,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_errors(self) -> bool:
-        """Whether any prediction is known to be wrong.  Without labels, all count as correct."""
-        return any(accuracy < 1 for info in self.variants.values() for accuracy in info.accuracy["test"])
+        """Whether any prediction is known to be wrong. Without labels, all count as correct."""
+        return any(
+            accuracy < 1 for info in self.variants.values() for accuracy in info.accuracy["test"]
+        )
 
     @property
     def input_bytes(self) -> float:
@@ -389,26 +508,42 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """Device-only, edge-only and cloud-only with the last exit of a variant."""
         end = self.num_stages
         exit = len(self.exit_ends) - 1
-        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
+        return tuple(
+            Decision(model=self.model, variant=variant, cuts=cuts, exit=exit)
+            for cuts in ((end, end), (0, end), (0, 0))
+        )
 
     def find_leakage(self, outcome: Outcome) -> float:
-        """The measured leakage of what a request has sent, also if the device computed it in the end."""
+        """The measured leakage of what a request has sent, also if the device computed it in the
+        end.
+        """
         decisions = (outcome.first_decision, outcome.decision)
         if outcome.link_bytes[0]:  # something has crossed the uplink
-            sent = [each for each in decisions if each is not None and each.cuts[0] < self.end(each)]
+            sent = [
+                each for each in decisions if each is not None and each.cuts[0] < self.end(each)
+            ]
         else:
             sent = []
-        return max((self.variants[each.variant].leakage[each.cuts[0]] for each in sent), default=outcome.leakage)
+
+        return max(
+            (self.variants[each.variant].leakage[each.cuts[0]] for each in sent),
+            default=outcome.leakage,
+        )
 
     def end(self, decision: Decision) -> int:
         """Number of stages before the decision's exit."""
         return self.exit_ends[decision.exit]
 
     def read_exits_taken(self, variant: str, split: str) -> np.ndarray:
-        """int64 [num_examples]: the exit of each example with early exits. Raises InvalidProfile if it was not measured."""
+        """int64 [num_examples]: the exit of each example with early exits.
+
+        Raises InvalidProfile if it was not measured.
+        """
         digits = self.variants[variant].exit_taken.get(split, "")
         if not digits:
-            raise InvalidProfile(f"the profile has no early exits for {variant!r} on {split!r}; measure it again")
+            raise InvalidProfile(
+                f"the profile has no early exits for {variant!r} on {split!r}; measure it again"
+            )
         return np.frombuffer(digits.encode(), dtype=np.uint8).astype(np.int64) - ord("0")
 
 
@@ -418,7 +553,9 @@ def read_bits(text: str) -> np.ndarray:
 
 
 def write_bits(correct: np.ndarray) -> tuple[str, ...]:
-    """A boolean array [rows, N] as one string per row, with a character per example: 1 right, 0 wrong."""
+    """A boolean array [rows, N] as one string per row, with a character per example: 1 right, 0
+    wrong.
+    """
     return tuple("".join("1" if right else "0" for right in row) for row in correct)
 
 

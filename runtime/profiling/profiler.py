@@ -1,10 +1,14 @@
-"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups of caches and filters.
+"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups
+of caches and filters.
 
-The reference profile (reference.py) has a model's times, sizes and accuracies.  `complete_reference` adds to it:
+The reference profile (reference.py) has a model's times, sizes and accuracies. `complete_reference`
+adds to it:
 
-    leakage     how much the tensors at each cut tell about the input, as their distance correlation, from 0 to 1
+    leakage     how much the tensors at each cut tell about the input, as their distance
+                correlation, from 0 to 1
     batches     the fixed fraction: the share of a run's time that a batch takes only once
-    look-ups    the time for an input's fingerprint, which the result cache needs, and for its thumbnail, which the frame filter needs
+    look-ups    the time for an input's fingerprint, which the result cache needs, and for its
+                thumbnail, which the frame filter needs
 """
 
 from __future__ import annotations
@@ -25,18 +29,32 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.models.privacy.similarity import distance_correlation
-from drlctl.runtime.profiling.inspection import NUM_INSPECTIONS, measure_lookup_s, measure_payload_lookup_s, measure_thumbnail_s
+from drlctl.runtime.profiling.inspection import (
+    NUM_INSPECTIONS,
+    measure_lookup_s,
+    measure_payload_lookup_s,
+    measure_thumbnail_s,
+)
 from drlctl.runtime.profiling.profile import Profile
 
 LEAKAGE_EXAMPLES = 200
 LEAKAGE_VALUES = 16_384
-"""Largest number of values at a cut that count for the leakage.  Larger tensors are sampled evenly."""
+"""Largest number of values at a cut that count for the leakage.
+
+Larger tensors are sampled evenly.
+"""
 LARGEST_BATCH = 8
 """Largest batch size that is measured."""
 
 
-def complete_reference(reference: Profile, model_dir: Path, frame_filter: FilterConfig | None = None) -> Profile:
-    """Add leakage, batch costs and look-up times, measured on this host, to a model's reference profile.  Raises UnknownModel."""
+def complete_reference(
+    reference: Profile, model_dir: Path, frame_filter: FilterConfig | None = None
+) -> Profile:
+    """Add leakage, batch costs and look-up times, measured on this host, to a model's reference
+    profile.
+
+    Raises UnknownModel.
+    """
     engine = Engine(model_dir)
     variants = {
         name: replace(
@@ -47,7 +65,10 @@ def complete_reference(reference: Profile, model_dir: Path, frame_filter: Filter
         for name, info in reference.variants.items()
     }
     examples = load_sample(model_dir, "test")
-    inputs = [examples.get_sent_inputs(index)[0] for index in range(min(len(examples.labels), NUM_INSPECTIONS))]
+    inputs = [
+        examples.get_sent_inputs(index)[0]
+        for index in range(min(len(examples.labels), NUM_INSPECTIONS))
+    ]
     file_for = engine.manifest if examples.count_file_bytes() is not None else None
     edge_lookup_s, edge_lookup_s_per_byte = measure_payload_lookup_s()
     return replace(
@@ -63,19 +84,27 @@ def complete_reference(reference: Profile, model_dir: Path, frame_filter: Filter
 
 
 def measure_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, ...]:
-    """Distance correlation between raw inputs and the tensors of each cut 0..S, on validation examples."""
+    """Distance correlation between raw inputs and the tensors of each cut 0..S, on validation
+    examples.
+    """
     examples = load_sample(model_dir, "validation")
 
     def sample_cuts(index: int) -> list[np.ndarray]:
-        return [_flatten(tensors) for tensors in engine.run_to_cuts(variant, examples.inputs(index))]
+        return [
+            _flatten(tensors) for tensors in engine.run_to_cuts(variant, examples.inputs(index))
+        ]
 
     every = map_in_threads(sample_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
-    # every[example][cut] is a vector. Regroup the vectors into one array [example, value] for each cut.
+    # every[example][cut] is a vector. Regroup the vectors into one array [example, value] for each
+    # cut.
     raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))
     return (1.0, *(distance_correlation(raw, values) for values in inner))
 
 
 def _flatten(tensors: Sequence[np.ndarray]) -> np.ndarray:
     room = LEAKAGE_VALUES // len(tensors)
-    values = [tensor.reshape(-1)[:: max(1, math.ceil(tensor.size / room))].astype(np.float32) for tensor in tensors]
+    values = [
+        tensor.reshape(-1)[:: max(1, math.ceil(tensor.size / room))].astype(np.float32)
+        for tensor in tensors
+    ]
     return np.nan_to_num(np.concatenate(values), posinf=0.0, neginf=0.0)

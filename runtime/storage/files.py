@@ -1,7 +1,7 @@
 """Atomic writes, typed JSON files, locks, and the folders for drlctl's own files.
 
-Some file systems, such as those of memory sticks and network shares, have no permissions, no locks, or no fsync for folders.
-Files are written there without these.
+Some file systems, such as those of memory sticks and network shares, have no permissions, no locks,
+or no fsync for folders. Files are written there without these.
 """
 
 from __future__ import annotations
@@ -24,7 +24,17 @@ from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput
 
 T = TypeVar("T")
 
-_NOT_SUPPORTED = frozenset({errno.EACCES, errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EPERM})
+_NOT_SUPPORTED = frozenset(
+    {
+        errno.EACCES,
+        errno.EBADF,
+        errno.EINVAL,
+        errno.ENOLCK,
+        errno.ENOSYS,
+        errno.ENOTSUP,
+        errno.EPERM,
+    }
+)
 """Errors of file systems for operations that they do not support."""
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
@@ -33,9 +43,11 @@ _RENAME_EXCHANGE = 2
 def write_atomically(path: Path, data: bytes) -> None:
     """Write a file that only its owner can read.
 
-    It is written through a temporary file, fsync and rename, so that readers see either the old or the new content.
+    It is written through a temporary file, fsync and rename, so that readers see either the old or
+    the new content.
 
-    Raises OSError (disk full, permissions); the old file is then intact and the temporary one removed.
+    Raises OSError (disk full, permissions); the old file is then intact and the temporary one
+    removed.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
@@ -53,9 +65,14 @@ def write_atomically(path: Path, data: bytes) -> None:
 
 
 def open_regular(path: Path, mode: Literal["rb", "ab"]) -> BinaryIO:
-    """Open a file in a folder that others can write to. Raises OSError for a pipe or a device, and for a link that would be written."""
-    more = getattr(os, "O_NONBLOCK", 0) | (getattr(os, "O_NOFOLLOW", 0) if mode == "ab" else 0)  # Windows has neither
-    file = open(path, mode, opener=lambda name, flags: os.open(name, flags | more, 0o640))  # noqa: SIM115  # the caller closes it
+    """Open a file in a folder that others can write to.
+
+    Raises OSError for a pipe or a device, and for a link that would be written.
+    """
+    # Windows has neither.
+    more = getattr(os, "O_NONBLOCK", 0) | (getattr(os, "O_NOFOLLOW", 0) if mode == "ab" else 0)
+    # The caller closes it.
+    file = open(path, mode, opener=lambda name, flags: os.open(name, flags | more, 0o640))  # noqa: SIM115
     if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
         file.close()
         raise OSError(errno.EINVAL, "not a regular file", str(path))
@@ -65,7 +82,8 @@ def open_regular(path: Path, mode: Literal["rb", "ab"]) -> BinaryIO:
 def resolve_below(folder: Path, name: str) -> Path | None:
     """The path of a file or folder that `name` means inside `folder`, which need not exist.
 
-    None for a name that leads out of the folder: an absolute one, one with `..`, or one through a symbolic link.
+    None for a name that leads out of the folder: an absolute one, one with `..`, or one through a
+    symbolic link.
     """
     relative = PurePath(name)
     if relative.is_absolute() or ".." in relative.parts:
@@ -79,18 +97,28 @@ def resolve_below(folder: Path, name: str) -> Path | None:
 
 
 def list_visible(folder: Path, pattern: str = "*") -> list[Path]:
-    """The sorted paths in a folder of data that match a pattern, such as "**/*".  Empty if the folder does not exist.
+    """The sorted paths in a folder of data that match a pattern, such as "**/*".
 
-    Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so is `__MACOSX` from the archives of macOS.
+    Empty if the folder does not exist.
+
+    Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so is
+    `__MACOSX` from the archives of macOS.
     """
     found = sorted(folder.glob(pattern))
-    return [path for path in found if not any(part.startswith(".") or part == "__MACOSX" for part in path.relative_to(folder).parts)]
+    return [
+        path
+        for path in found
+        if not any(
+            part.startswith(".") or part == "__MACOSX" for part in path.relative_to(folder).parts
+        )
+    ]
 
 
 def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:
     """Replace a folder by one with exactly these files, in a single rename.
 
-    On file systems that cannot exchange two folders, the old one is moved aside first, and moved back if the second step fails.
+    On file systems that cannot exchange two folders, the old one is moved aside first, and moved
+    back if the second step fails.
     Raises OSError; the old folder is then intact.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -109,9 +137,12 @@ def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:
 
 @contextlib.contextmanager
 def hold_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
-    """Hold the lock file `path`, which is created if needed. The system releases the lock when this process ends.
+    """Hold the lock file `path`, which is created if needed.
 
-    Raises BlockingIOError if another process has the lock and `wait` is false; OSError if the file cannot be opened.
+    The system releases the lock when this process ends.
+
+    Raises BlockingIOError if another process has the lock and `wait` is false; OSError if the file
+    cannot be opened.
     """
     import filelock  # few commands need it, and it imports asyncio
 
@@ -120,9 +151,12 @@ def hold_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
             try:
                 stack.enter_context(filelock.FileLock(path, mode=0o600, blocking=wait))
             except filelock.Timeout:
-                raise BlockingIOError(errno.EAGAIN, "another process has the lock", str(path)) from None
+                raise BlockingIOError(
+                    errno.EAGAIN, "another process has the lock", str(path)
+                ) from None
             except OSError as exc:
-                if exc.errno not in (errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EIO):  # on such a disk, the block can still read
+                # On such a disk, the block can still read.
+                if exc.errno not in (errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EIO):
                     raise
         yield
 
@@ -146,10 +180,13 @@ def write_json(path: Path, value: object) -> None:
     write_atomically(path, encode_json(value))
 
 
-def read_json(path: Path, kind: type[T], what: str, *, error: type[DrlctlError] = InvalidInput, fix: str = "") -> T:
+def read_json(
+    path: Path, kind: type[T], what: str, *, error: type[DrlctlError] = InvalidInput, fix: str = ""
+) -> T:
     """Read a JSON file as `kind`. `what` names the content in error messages, such as "a profile".
 
-    Raises `error` if the file is missing, corrupt or of another kind; `fix` is the advice in its message.
+    Raises `error` if the file is missing, corrupt or of another kind; `fix` is the advice in its
+    message.
     """
     advice = f"; {fix}" if fix else ""
     try:
@@ -179,8 +216,13 @@ def write_with_spare(path: Path, data: bytes) -> None:
     write_if_changed(get_spare_path(path), data)
 
 
-def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str) -> T | None:
-    """Like `read_json`, but from the second copy if the first is damaged. None if both are missing."""
+def read_with_spare(
+    path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str
+) -> T | None:
+    """Like `read_json`, but from the second copy if the first is damaged.
+
+    None if both are missing.
+    """
     copies = [each for each in (path, get_spare_path(path)) if os.path.exists(each)]
     for each in copies:
         with contextlib.suppress(error):
@@ -191,19 +233,29 @@ def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlErro
 
 
 def get_cache_dir() -> Path:
-    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else ~/.cache/drlctl."""
-    return Path(os.environ.get("DRLCTL_CACHE") or get_user_dir("XDG_CACHE_HOME", "~/.cache") or make_private_temporary_dir() / "cache")
+    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else
+    ~/.cache/drlctl.
+    """
+    return Path(
+        os.environ.get("DRLCTL_CACHE")
+        or get_user_dir("XDG_CACHE_HOME", "~/.cache")
+        or make_private_temporary_dir() / "cache"
+    )
 
 
 def get_machine_dir() -> Path:
-    """The folder of a machine or person that has joined a site: $DRLCTL_MACHINE, else `machine` beside the folder of the user's models."""
+    """The folder of a machine or person that has joined a site: $DRLCTL_MACHINE, else `machine`
+    beside the folder of the user's models.
+    """
     return Path(os.environ.get("DRLCTL_MACHINE") or get_models_dir().with_name("machine"))
 
 
 def get_models_dir(cache: Path | None = None) -> Path:
-    """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else ~/.local/share/drlctl/models.
+    """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else
+    ~/.local/share/drlctl/models.
 
-    It is `models` in the cache if `cache` is given, if only $DRLCTL_CACHE is set, and for users without a home folder.
+    It is `models` in the cache if `cache` is given, if only $DRLCTL_CACHE is set, and for users
+    without a home folder.
     """
     if cache is not None:
         return cache / "models"
@@ -218,11 +270,15 @@ def get_models_dir(cache: Path | None = None) -> Path:
 
 def get_log_dir() -> Path:
     """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs."""
-    return (get_user_dir("XDG_STATE_HOME", "~/.local/state") or make_private_temporary_dir()) / "logs"
+    return (
+        get_user_dir("XDG_STATE_HOME", "~/.local/state") or make_private_temporary_dir()
+    ) / "logs"
 
 
 def get_user_dir(variable: str, default: str) -> Path | None:
-    """The folder `drlctl` in the folder that an XDG variable names, else in `default`. The rule is the same on every system.
+    """The folder `drlctl` in the folder that an XDG variable names, else in `default`.
+
+    The rule is the same on every system.
 
     None for users without a home folder, such as the user ids that clusters assign to containers.
     """
@@ -231,22 +287,30 @@ def get_user_dir(variable: str, default: str) -> Path | None:
 
 
 def get_user_id() -> int | None:
-    """The number of this process's user; None on Windows, where files have no such owner and no permission bits."""
+    """The number of this process's user.
+
+    The result is None on Windows, where files have no such owner and no permission bits.
+    """
     if hasattr(os, "getuid"):
         return os.getuid()
     return None
 
 
 def make_private_temporary_dir() -> Path:
-    """A folder for temporary files that only this user can write to, the same for all of the user's processes.
+    """A folder for temporary files that only this user can write to, the same for all of the user's
+    processes.
 
-    Raises InvalidConfig if it belongs to another user; OSError if there is no folder for temporary files.
+    Raises InvalidConfig if it belongs to another user; OSError if there is no folder for temporary
+    files.
     """
     user = get_user_id()
-    path = Path(tempfile.gettempdir()) / ("drlctl" if user is None else f"drlctl-{user}")  # TEMP is private on Windows
+    # TEMP is private on Windows.
+    path = Path(tempfile.gettempdir()) / ("drlctl" if user is None else f"drlctl-{user}")
     path.mkdir(mode=0o700, exist_ok=True)
     if path.is_symlink() or user not in (None, path.stat().st_uid):
-        raise InvalidConfig(f"{path} belongs to another user: remove it, or set TMPDIR to a folder of your own")
+        raise InvalidConfig(
+            f"{path} belongs to another user: remove it, or set TMPDIR to a folder of your own"
+        )
     return path
 
 
@@ -274,15 +338,22 @@ def _sync(directory: Path) -> None:
 
 
 def _exchange(first: Path, second: Path) -> bool:
-    """Exchange two folders in one system call, renameat2(2); False if the kernel or the file system does not support it."""
+    """Exchange two folders in one system call, renameat2(2).
+
+    The result is False if the kernel or the file system does not support it.
+    """
     if sys.platform == "linux":
         renameat2 = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)
     else:
         renameat2 = None
     if renameat2 is None:
         return False
-    if renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE) == 0:
+    if (
+        renameat2(_AT_FDCWD, os.fsencode(first), _AT_FDCWD, os.fsencode(second), _RENAME_EXCHANGE)
+        == 0
+    ):
         return True
+
     code = ctypes.get_errno()
     if code in _NOT_SUPPORTED:
         return False

@@ -1,4 +1,7 @@
-"""Detect that a newer drlctl has written a file or a message. Versions only add to the formats, so anything unknown is newer."""
+"""Detect that a newer drlctl has written a file or a message.
+
+Versions only add to the formats, so anything unknown is newer.
+"""
 
 from __future__ import annotations
 
@@ -13,31 +16,52 @@ _UNKNOWN = object()
 
 
 def has_unknown_name(error: Exception) -> bool:
-    """Whether msgspec has met an unknown tag, word of a Literal, or field of a struct that allows no others."""
-    return str(error).startswith(("Invalid value ", "Invalid enum value ", "Object contains unknown field "))
+    """Whether msgspec has met an unknown tag, word of a Literal, or field of a struct that allows
+    no others.
+    """
+    return str(error).startswith(
+        ("Invalid value ", "Invalid enum value ", "Object contains unknown field ")
+    )
 
 
 def find_unknown_fields(value: object, written: object, skipped: Collection[str] = ()) -> list[str]:
     """The paths of the fields that a newer drlctl has filled in, and that decoding has dropped.
 
-    `value` was decoded from the JSON whose plain form is `written`. An empty field, such as null or 0, means what its absence did, and does
-    not count. Nor does anything in or below the fields with the `skipped` names.
+    `value` was decoded from the JSON whose plain form is `written`. An empty field, such as null or
+    0, means what its absence did, and does not count. Nor does anything in or below the fields with
+    the `skipped` names.
     """
     # Each of `parts` is (name, decoded value, written value).
     if isinstance(value, msgspec.Struct) and isinstance(written, dict):
-        known = dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
+        known = dict(
+            zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        )
         known[value.__struct_config__.tag_field or ""] = None
-        parts = [(name, known.get(name, _UNKNOWN), part) for name, part in written.items() if name not in skipped]
+        parts = [
+            (name, known.get(name, _UNKNOWN), part)
+            for name, part in written.items()
+            if name not in skipped
+        ]
     elif isinstance(value, dict) and isinstance(written, dict):
         parts = [(name, value.get(name), part) for name, part in written.items()]
     elif isinstance(value, tuple | list) and isinstance(written, list):
-        parts = [(str(index), *both) for index, both in enumerate(zip(value, written, strict=False))]
+        parts = [
+            (str(index), *both) for index, both in enumerate(zip(value, written, strict=False))
+        ]
     else:
         return []
+
     unknown = [name for name, decoded, part in parts if decoded is _UNKNOWN and part]
-    return unknown + [f"{name}.{path}" for name, decoded, part in parts for path in find_unknown_fields(decoded, part, skipped)]
+    return unknown + [
+        f"{name}.{path}"
+        for name, decoded, part in parts
+        for path in find_unknown_fields(decoded, part, skipped)
+    ]
 
 
 def describe_newer_file(origin: object, sign: str) -> str:
-    """The error message about a file that only a newer drlctl can use. `sign`: the evidence that a newer version made it."""
+    """The error message about a file that only a newer drlctl can use.
+
+    `sign`: the evidence that a newer version made it.
+    """
     return f"{UPGRADE} on this host: {origin} was made by a newer version ({sign[:200]})"

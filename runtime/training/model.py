@@ -1,14 +1,18 @@
-"""Prepares a training job for a registered model on the trainer's host: builds the initial weights, and saves the result as a state dict.
+"""Prepares a training job for a registered model on the trainer's host: builds the initial weights,
+and saves the result as a state dict.
 
-Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code of its factory.
+Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code
+of its factory.
 
 `build_model_job` takes these steps:
 
 1. Load the network with the weights that the model serves.
 2. Run an example, to find the outputs that are logits and the layers (heads) that compute them.
-3. Build the network as a node will, with heads for the job's classes, and copy the served weights into it.
+3. Build the network as a node will, with heads for the job's classes, and copy the served weights
+   into it.
 4. Check that such a copy gives the served answers, and that a training step works.
-5. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which nodes check their own network.
+5. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which
+   nodes check their own network.
 """
 
 from __future__ import annotations
@@ -47,7 +51,13 @@ from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import seed_step_randomness
-from drlctl.runtime.training.common.network import hash_layout, load_weights, make_job_network, return_logits, take_examples
+from drlctl.runtime.training.common.network import (
+    hash_layout,
+    load_weights,
+    make_job_network,
+    return_logits,
+    take_examples,
+)
 from drlctl.runtime.training.common.probe import probe_network
 
 
@@ -60,35 +70,60 @@ class ModelJob(NamedTuple):
 
 
 def build_model_job(job: FitJob) -> ModelJob:
-    """Fill in the job's network, preprocessing and weights from `job.model`. The classes are the model's unless the job names others.
+    """Fill in the job's network, preprocessing and weights from `job.model`.
 
-    With other classes the head is initialised anew, but keeps its weights for classes of the same name.
-    Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's settings do not fit it.
+    The classes are the model's unless the job names others.
+
+    With other classes the head is initialised anew, but keeps its weights for classes of the same
+    name.
+    Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's
+    settings do not fit it.
     """
     import_from_here()
     spec = find_spec(job.model_name)
     manifest = load_manifest(ensure_model(job.model_name))
     _check_trainable(spec, manifest.prediction_type)
     if job.facts is None and job.network != NetworkSpec():
-        raise InvalidConfig("drlctl fills in fit.network: add your network with `drlctl models add`, and name it as fit.model")
+        raise InvalidConfig(
+            "drlctl fills in fit.network: add your network with `drlctl models add`, and name it"
+            " as fit.model"
+        )
     if spec.name in ZOO and not spec.fit.epochs:
         if job.freezes_layers:
-            raise InvalidModel(f"{spec.name} has random weights, and frozen layers need trained ones: give another --model")
+            raise InvalidModel(
+                f"{spec.name} has random weights, and frozen layers need trained ones: give another"
+                " --model"
+            )
         spec = replace(spec, fit=replace(spec.fit, seed=job.seed))
+
     served = _load_served_network(spec, len(manifest.classes))
     example = torch.from_numpy(draw_tensor(spec.input, np.random.default_rng(0)))
     facts, logits = _observe(served, _collect_input_facts(spec, manifest.version), spec, example)
     known = manifest.classes or tuple(map(str, range(logits.shape[1])))
     classes = job.data.classes or known
     if not facts.heads and (job.head_only or classes != known):
-        raise InvalidModel(f"{spec.name} has no linear layer that computes its logits, so it can only be trained whole, for its classes")
+        raise InvalidModel(
+            f"{spec.name} has no linear layer that computes its logits, so it can only be trained"
+            " whole, for its classes"
+        )
     if len(set(classes)) < len(classes):
-        raise InvalidModel(f"several classes of {spec.name} have the same name; give the job's classes with --classes")
-    job = _change_job(job, network=_make_network_spec(spec), data=replace(job.data, classes=classes), facts=facts)
+        raise InvalidModel(
+            f"several classes of {spec.name} have the same name; give the job's classes with"
+            " --classes"
+        )
+
+    job = _change_job(
+        job, network=_make_network_spec(spec), data=replace(job.data, classes=classes), facts=facts
+    )
     network = _build_with_weights(job, served, known)
     if _compute_logits(network, example).shape != (1, len(classes)):
-        raise InvalidModel(f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get other classes")
-    numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))  # the model may have a name twice
+        raise InvalidModel(
+            f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get"
+            " other classes"
+        )
+
+    # The model may have a name twice.
+    numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))
     # Only a copy with the model's own classes can be compared with the served network.
     if classes == known:
         with_own_head = network
@@ -96,23 +131,41 @@ def build_model_job(job: FitJob) -> ModelJob:
         with_own_head = _build_with_weights(replace(job, data=numbered), served, numbered.classes)
     if not torch.allclose(_compute_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
         raise InvalidModel(
-            f"{job.network.factory} gives other replies than {spec.name} with the same weights. Nodes get only its saved floats,"
-            " so the factory must always create the same other values"
+            f"{job.network.factory} gives other replies than {spec.name} with the same weights."
+            " Nodes get only its saved floats, so the factory must always create the same other"
+            " values"
         )
+
     weights = flat.to_vector(network)
     frozen = flat.join_tensors(flat.list_frozen(network)).astype(np.float32, copy=False)
-    sizes = {"num_trained": flat.count_trainable(network), "num_parameters": weights.size, "num_frozen": frozen.size}
+    sizes = {
+        "num_trained": flat.count_trainable(network),
+        "num_parameters": weights.size,
+        "num_frozen": frozen.size,
+    }
     if not sizes["num_trained"]:
-        raise InvalidModel(f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory, or give --head")
+        raise InvalidModel(
+            f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory,"
+            " or give --head"
+        )
+
     _check_step(network, example, spec.name)
     new_classes = [number for number, name in enumerate(classes) if name not in known]
     # The probe overwrites the weights of `network`, so it comes last.
-    facts = replace(facts, new_classes=new_classes, layout=hash_layout(network), probe=probe_network(network, facts.input), **sizes)
+    facts = replace(
+        facts,
+        new_classes=new_classes,
+        layout=hash_layout(network),
+        probe=probe_network(network, facts.input),
+        **sizes,
+    )
     return ModelJob(_change_job(job, facts=facts), (weights, frozen))
 
 
 def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:
-    """Write the state dict of the factory's network after any job, as safetensors. The arrays are those of the server's Weights.
+    """Write the state dict of the factory's network after any job, as safetensors.
+
+    The arrays are those of the server's Weights.
 
     Raises InvalidTensor for weights of another network, InvalidModel and OSError.
     """
@@ -120,7 +173,13 @@ def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path
     network = make_job_network(job)
     load_weights(network, weights, frozen)
     write_atomically(
-        path, save_state({name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()})
+        path,
+        save_state(
+            {
+                name: value.clone(memory_format=torch.contiguous_format)
+                for name, value in network.state_dict().items()
+            }
+        ),
     )
 
 
@@ -133,21 +192,32 @@ def _change_job(job: FitJob, **changes: object) -> FitJob:
 
 def _check_trainable(spec: ModelSpec, prediction_type: str) -> None:
     if spec.factory is None:
-        raise InvalidModel(f"{spec.name} is an ONNX file, which cannot be trained; add its PyTorch network with `drlctl models add`")
+        raise InvalidModel(
+            f"{spec.name} is an ONNX file, which cannot be trained; add its PyTorch network with"
+            " `drlctl models add`"
+        )
     if prediction_type != CLASS:
         raise InvalidModel(
-            f"a job trains classifiers, and the reply of {spec.name} is {prediction_type!r}; if it is one, add it with --prediction-type class"
+            f"a job trains classifiers, and the reply of {spec.name} is {prediction_type!r}; if it"
+            " is one, add it with --prediction-type class"
         )
     if spec.reading.is_binary:
-        raise InvalidModel(f"a job needs a score for each class, and {spec.name} has one for both; give its last layer two outputs")
+        raise InvalidModel(
+            f"a job needs a score for each class, and {spec.name} has one for both; give its last"
+            " layer two outputs"
+        )
     if spec.further_inputs:
-        raise InvalidModel(f"a job trains networks with one input, and {spec.name} has {', '.join(spec.inputs)}")
+        raise InvalidModel(
+            f"a job trains networks with one input, and {spec.name} has {', '.join(spec.inputs)}"
+        )
 
 
 def _make_network_spec(spec: ModelSpec) -> NetworkSpec:
     assert spec.factory is not None
     factory, arguments = (
-        read_architecture(Path(spec.arguments["folder"])) if spec.factory == HUB_FACTORY else (spec.factory, spec.arguments)
+        read_architecture(Path(spec.arguments["folder"]))
+        if spec.factory == HUB_FACTORY
+        else (spec.factory, spec.arguments)
     )
     return NetworkSpec(factory=factory, arguments=arguments)
 
@@ -155,21 +225,33 @@ def _make_network_spec(spec: ModelSpec) -> NetworkSpec:
 def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     """The factory's network with the weights that the model serves."""
     assert spec.factory is not None
-    # Either the specification gives the weights, or the model's build has trained them on its labels.
+    # Either the specification gives the weights, or the model's build has trained them on its
+    # labels.
     if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
         network = make_own_network(spec)
         if isinstance(network, KeywordInputs):
             return network.network
         return network
+
     file = ensure_model(spec.name) / TRAINED_NAME
-    trained = load_or_train_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
+    trained = load_or_train_network(
+        spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None
+    ).state_dict()
     network = make_network(spec.factory, spec.arguments, spec.fit.seed)
-    # Training may have wrapped the network for pixels and exits, which puts one prefix before the names of all its weights.
+
+    # Training may have wrapped the network for pixels and exits, which puts one prefix before the
+    # names of all its weights.
     names = list(network.state_dict())
     prefixes = (name.removesuffix(names[0]) for name in trained if name.endswith(names[0]))
-    prefix = next((prefix for prefix in prefixes if all(prefix + name in trained for name in names)), None)
+    prefix = next(
+        (prefix for prefix in prefixes if all(prefix + name in trained for name in names)), None
+    )
     if prefix is None:
-        raise InvalidModel(f"the trained weights of {spec.name} lack layers of {spec.factory}; build it again without exits")
+        raise InvalidModel(
+            f"the trained weights of {spec.name} lack layers of {spec.factory}; build it again"
+            " without exits"
+        )
+
     state = {name: trained[prefix + name] for name in names}
     resize_heads(network, state, num_classes)
     network.load_state_dict(state)
@@ -178,9 +260,15 @@ def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
 
 def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
     own = spec.own_inputs[0] if spec.is_untouched else None
-    images = spec.images or (ImageSpec() if own is None and is_image(spec.input.shape, spec.input.dtype) else None)
+    images = spec.images or (
+        ImageSpec() if own is None and is_image(spec.input.shape, spec.input.dtype) else None
+    )
     if spec.input.shape[:1] != (1,):
-        raise InvalidModel(f"a job needs an input whose first axis is the batch, and {spec.name} has {list(spec.input.shape)}")
+        raise InvalidModel(
+            f"a job needs an input whose first axis is the batch, and {spec.name} has"
+            f" {list(spec.input.shape)}"
+        )
+
     return ModelFacts(
         version=version,
         input=spec.input,
@@ -194,27 +282,52 @@ def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
     )
 
 
-def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor) -> tuple[ModelFacts, torch.Tensor]:
-    """Return `facts` with the network's exits and heads added, and the logits [1, C] of the example. Adds a job's hooks to the network."""
-    called: list[tuple[str, int]] = []  # (name, number of outputs) of the layers, in the order in which they run
+def _observe(
+    network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor
+) -> tuple[ModelFacts, torch.Tensor]:
+    """Return `facts` with the network's exits and heads added, and the logits [1, C] of the
+    example.
+
+    Adds a job's hooks to the network.
+    """
+    # (name, number of outputs) of the layers, in the order in which they run.
+    called: list[tuple[str, int]] = []
     for name, layer in network.named_modules():
         if isinstance(layer, nn.Linear | nn.Conv2d):
-            layer.register_forward_hook(lambda layer, *_, name=name: called.append((name, len(layer.weight))))
+            layer.register_forward_hook(
+                lambda layer, *_, name=name: called.append((name, len(layer.weight)))
+            )
+
     try:
         with torch.no_grad():
-            tensors = list(name_tensors(take_examples(network, facts).eval()(torch.cat([example, example]))).values())
+            tensors = list(
+                name_tensors(
+                    take_examples(network, facts).eval()(torch.cat([example, example]))
+                ).values()
+            )
     except RuntimeError as exc:
-        raise InvalidModel(f"{spec.name} must take batches to be trained, but fails for two examples: {exc}") from exc
+        raise InvalidModel(
+            f"{spec.name} must take batches to be trained, but fails for two examples: {exc}"
+        ) from exc
+
     if spec.own_outputs and not spec.has_exits:
         outputs = spec.reading.outputs[:1]
     else:
         outputs = tuple(range(len(tensors)))
+
     shapes = {tuple(tensors[place].shape) for place in outputs}
     num_classes = tensors[outputs[-1]].shape[-1]
     if shapes != {(2, num_classes)}:
-        raise InvalidModel(f"{spec.name} must return [N, number of classes] to be trained, got {sorted(shapes)} for two examples")
-    # The heads are the last layers that ran with one output for each class, one layer for each exit.
-    heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[-len(outputs) :]
+        raise InvalidModel(
+            f"{spec.name} must return [N, number of classes] to be trained, got {sorted(shapes)}"
+            " for two examples"
+        )
+
+    # The heads are the last layers that ran with one output for each class, one layer for each
+    # exit.
+    heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[
+        -len(outputs) :
+    ]
     facts = replace(facts, outputs=outputs, heads=heads)
     return facts, _compute_logits(return_logits(network, facts), example)
 
@@ -230,7 +343,11 @@ def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
     set_training_mode(network)
     try:
         with seed_step_randomness(0, 0):
-            torch.autograd.backward(compute_loss(network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)))
+            torch.autograd.backward(
+                compute_loss(
+                    network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)
+                )
+            )
     except Exception as exc:  # a user's network may raise anything
         raise InvalidModel(f"{name} fails in a training step: {type(exc).__name__}: {exc}") from exc
 
@@ -242,7 +359,10 @@ def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) ->
     """
     network = make_job_network(job)
     own = network.state_dict()
-    state = {name: tensor if tensor.is_floating_point() else own.get(name, tensor) for name, tensor in served.state_dict().items()}
+    state = {
+        name: tensor if tensor.is_floating_point() else own.get(name, tensor)
+        for name, tensor in served.state_dict().items()
+    }
     classes = job.data.classes
     same = [(place, known.index(name)) for place, name in enumerate(classes) if name in known]
     for head in job.model_facts.heads:
@@ -251,13 +371,18 @@ def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) ->
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(job.seed)
                 layer.reset_parameters()  # type: ignore[operator]  # it is linear or a convolution
-        # The head's weight and bias have one row for each class. A known class gets its row of the served head.
+        # The head's weight and bias have one row for each class. A known class gets its row of the
+        # served head.
         for kind, tensor in layer.state_dict().items():
             for place, known_place in same:
                 tensor[place] = state[f"{head}.{kind}"][known_place]
             state[f"{head}.{kind}"] = tensor
+
     try:
         network.load_state_dict(state)
     except RuntimeError as exc:
-        raise InvalidModel(f"nodes cannot build this network from its configuration: {exc}; add it with a factory of your own") from exc
+        raise InvalidModel(
+            f"nodes cannot build this network from its configuration: {exc}; add it with a factory"
+            " of your own"
+        ) from exc
     return network

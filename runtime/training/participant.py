@@ -1,12 +1,16 @@
-"""A node's participation in training jobs: one job at a time, in the role that the session assigned.
+"""A node's participation in training jobs: one job at a time, in the role that the session
+assigned.
 
-The node's state machine passes training messages, the training thread's results and ticks to its `Participant`, which resumes the job's
-coroutines. A session is the connection of the command that runs the job, such as `drlctl fit`. A trainer is the user who follows the job.
+The node's state machine passes training messages, the training thread's results and ticks to its
+`Participant`, which resumes the job's coroutines. A session is the connection of the command that
+runs the job, such as `drlctl fit`. A trainer is the user who follows the job.
 
-1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a device.
+1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a
+   device.
 2. The server or observer asks the session for the first weights (WeightsQuery).
 3. The training thread gets `Prepare`, and loads the network and the data.
-4. On `Prepared`, the participant starts the role (roles.py), and answers with FitReady or an Enrolment.
+4. On `Prepared`, the participant starts the role (roles.py), and answers with FitReady or an
+   Enrolment.
 5. FitStop ends the job, and the training thread gets `Forget`.
 """
 
@@ -52,23 +56,33 @@ from drlctl.runtime.training.roles import start_role
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 ORPHANED_S = 300.0
-"""A node leaves a job on the clients' own data after this time without a message or a new signature of a trainer."""
+"""A node leaves a job on the clients' own data after this time without a message or a new signature
+of a trainer.
+"""
 
 
 class Participant:
     """Starts and stops jobs, and passes events to the current one."""
 
-    def __init__(self, ports: Ports, slowdown: float, read_invitation: ReadInvitation = trust_nobody) -> None:
+    def __init__(
+        self, ports: Ports, slowdown: float, read_invitation: ReadInvitation = trust_nobody
+    ) -> None:
         self._ports = ports
         self._slowdown = slowdown
         self._read_invitation = read_invitation
         self._wanted_at_s = 0.0
         """Last time at which a trainer showed that it still follows the current job."""
         self._start: FitStart | None = None
-        """The start of the current job; None without a job. `_node` and `role` are set once the training thread is ready."""
+        """The start of the current job; None without a job.
+
+        `_node` and `role` are set once the training thread is ready.
+        """
         self._numbers = itertools.count(1)
         self._preparing = 0
-        """Number of the last start's Prepare. The result of a stopped start may arrive after a new start of the same job."""
+        """Number of the last start's Prepare.
+
+        The result of a stopped start may arrive after a new start of the same job.
+        """
         self._start_requests: list[tuple[bytes, int]] = []
         """(connection, request id) of each FitStart that waits for its FitReady."""
         self._node: JobNode | None = None
@@ -113,6 +127,7 @@ class Participant:
         peer = event.peer
         if isinstance(event.message, Routed) and event.source == "down" and event.payload.frames:
             self._ports.down(peer, Ack(request_id=event.message.request_id))
+
         match message := event.message:
             case FitStart():
                 self._on_start(peer, message, event.at_s)
@@ -135,7 +150,9 @@ class Participant:
                 if message.job == self.job and self._node:
                     self._ports.down(peer, self._report(message.request_id, message.since_round))
                 else:
-                    self._refuse(peer, message.request_id, f"no job {message.job!r} is running on this node")
+                    self._refuse(
+                        peer, message.request_id, f"no job {message.job!r} is running on this node"
+                    )
             case FitStop() if event.source != "up":
                 self._on_stop(peer, message)
             case FitStop(job=self.job) if self._is_invited:
@@ -143,7 +160,8 @@ class Participant:
             case SetTau(job=self.job) if event.source == "down":
                 self._pass_tau(message.tau)
             case Routed(job=self.job) if self._node:
-                if isinstance(message, Join) and self._parts.is_busy:  # a call or a reply may be in transit
+                # A call or a reply may be in transit.
+                if isinstance(message, Join) and self._parts.is_busy:
                     event = replace(event, message=replace(message, is_busy=True))
                 self._node.now_s = max(self._node.now_s, event.at_s)
                 self._node.receive(event)
@@ -177,9 +195,19 @@ class Participant:
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Resume the coroutines whose deadlines have passed, or leave a job whose trainer has gone."""
-        if self._start is not None and self._start.job.data.is_own and at_s - self._wanted_at_s > ORPHANED_S:
-            details = {"job": self.job, "reason": f"no trainer has followed it for {ORPHANED_S:g} s"}
-            return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon(at_s)]
+        if (
+            self._start is not None
+            and self._start.job.data.is_own
+            and at_s - self._wanted_at_s > ORPHANED_S
+        ):
+            details = {
+                "job": self.job,
+                "reason": f"no trainer has followed it for {ORPHANED_S:g} s",
+            }
+            return [
+                Note(text="the node leaves a job", details=details, level="warning"),
+                *self.abandon(at_s),
+            ]
         return self._resume(at_s)
 
     def on_undelivered(self, transfer_id: int) -> None:
@@ -212,14 +240,19 @@ class Participant:
         return self._flush(at_s)
 
     def _flush(self, at_s: float) -> list[Instruction]:
-        """Take the instructions so far, with large tensors split into parts. Heartbeats say busy while tensors are in transit."""
+        """Take the instructions so far, with large tensors split into parts.
+
+        Heartbeats say busy while tensors are in transit.
+        """
         instructions = self._ports.out
         self._ports.out = []
         out: list[Instruction] = [*self._parts.drop_stalled(at_s)]
         for each in instructions:
             if not isinstance(each, Send):
                 out.append(each)
-            elif isinstance(each.message, Join) and (self._parts.is_busy or self._ports.is_sending(at_s)):
+            elif isinstance(each.message, Join) and (
+                self._parts.is_busy or self._ports.is_sending(at_s)
+            ):
                 out.append(replace(each, message=replace(each.message, is_busy=True)))
             else:
                 out += self._parts.send(each, at_s)
@@ -227,17 +260,34 @@ class Participant:
 
     def _give_weights(self, peer: bytes, query: WeightsQuery) -> None:
         loop = self.role
-        if not isinstance(loop, JobLoop) or query.job != self.job or loop.job.architecture == "local":
+        if (
+            not isinstance(loop, JobLoop)
+            or query.job != self.job
+            or loop.job.architecture == "local"
+        ):
             self._refuse(peer, query.request_id, f"this node has no weights of job {query.job!r}")
             return
+
         base = loop.node.prepared.base
         payload = pack_weights([loop.weights, np.zeros(0, np.float32) if base is None else base])
-        self._ports.out.append(Send(target="down", peer=peer, message=Weights(request_id=query.request_id, job=query.job), payload=payload))
+        self._ports.out.append(
+            Send(
+                target="down",
+                peer=peer,
+                message=Weights(request_id=query.request_id, job=query.job),
+                payload=payload,
+            )
+        )
 
     def _report(self, request_id: int, since_round: int = 0) -> FitReport:
         if isinstance(self.role, JobLoop):
             return self.role.report(request_id, since_round)
-        return FitReport(request_id=request_id, job=self.job, phase="training" if self._node else "joining", round=0)
+        return FitReport(
+            request_id=request_id,
+            job=self.job,
+            phase="training" if self._node else "joining",
+            round=0,
+        )
 
     # ------------------------------------------------------------ starting and stopping
 
@@ -245,11 +295,17 @@ class Participant:
         if self._start is not None and self._start.job != start.job:
             self._refuse(peer, start.request_id, self._explain_busy())
             return
+
         self._wanted_at_s = at_s
         if self._node:  # the job already runs here
             self._ports.down(peer, self._make_ready(self._node, start.request_id))
         elif start.role == "peer" and self._ports.name not in start.clients:
-            self._refuse(peer, start.request_id, f"the peers are {', '.join(start.clients)}, and not this node, {self._ports.name!r}")
+            self._refuse(
+                peer,
+                start.request_id,
+                f"the peers are {', '.join(start.clients)}, and not this node,"
+                f" {self._ports.name!r}",
+            )
         else:
             self._start_requests.append((peer, start.request_id))
             if self._start is None:
@@ -258,7 +314,11 @@ class Participant:
                 self._ports.down(peer, WeightsQuery(request_id=start.request_id, job=self.job))
 
     def _on_invitation(self, invite: FitInvite, at_s: float) -> None:
-        """Handle an invitation. A new job replaces one from an earlier invitation, because the device may have missed that job's end."""
+        """Handle an invitation.
+
+        A new job replaces one from an earlier invitation, because the device may have missed that
+        job's end.
+        """
         try:
             if self._start is not None and not self._is_invited:
                 raise NotAllowed(self._explain_busy())
@@ -268,17 +328,25 @@ class Participant:
         except NotAllowed as exc:
             self._enrol(invite.job, str(exc))
             return
+
         self._wanted_at_s = at_s
         if self._start is None or self._start.job != terms.job:
             self._leave()
-            start = FitStart(request_id=invite.request_id, job=terms.job, role="client", client=terms.clients.index(self._ports.name))
+            start = FitStart(
+                request_id=invite.request_id,
+                job=terms.job,
+                role="client",
+                client=terms.clients.index(self._ports.name),
+            )
             self._begin(start, is_invited=True)
         self._enrol(self.job)
 
     def _enrol(self, job: str, error: str = "") -> None:
         """Answer an invitation: this device refuses, is ready, or is still loading."""
         ready = self._make_ready(self._node, 0) if self._node and not error else None
-        self._ports.up(Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS]))
+        self._ports.up(
+            Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS])
+        )
 
     def _begin(self, start: FitStart, *, is_invited: bool) -> None:
         self._start = start
@@ -286,7 +354,8 @@ class Participant:
         self._parts = Parts(start.job.name)
         self._ports.radio_joules = 0.0
         self._is_invited = is_invited
-        self._lacks_weights = start.job.facts is not None and self._decides_rounds  # `facts` describe the job's model
+        # `facts` describe the job's model.
+        self._lacks_weights = start.job.facts is not None and self._decides_rounds
         if not self._lacks_weights:
             self._prepare(NO_PAYLOAD)
 
@@ -312,6 +381,7 @@ class Participant:
             self._start = None
         if self._is_invited:
             self._enrol(start.job.name, result.error)
+
         for peer, request_id in self._start_requests:
             if self._node:
                 self._ports.down(peer, self._make_ready(self._node, request_id))
@@ -342,12 +412,22 @@ class Participant:
         self._parts = Parts("")
 
     def _make_ready(self, node: JobNode, request_id: int) -> FitReady:
-        """A FitReady with the fields of the same name in `Prepared`. The job may have gone on without a session."""
-        return convert(asdict(node.prepared) | {"request_id": request_id, "resumed_round": self._report(request_id).round}, FitReady)
+        """A FitReady with the fields of the same name in `Prepared`.
+
+        The job may have gone on without a session.
+        """
+        return convert(
+            asdict(node.prepared)
+            | {"request_id": request_id, "resumed_round": self._report(request_id).round},
+            FitReady,
+        )
 
     def _explain_busy(self) -> str:
         if self._start is not None and self._start.job.data.is_own:
-            return f"busy with job {self.job!r}; if its `drlctl fit` was killed, resume it, or wait for {ORPHANED_S / 60:g} minutes"
+            return (
+                f"busy with job {self.job!r}; if its `drlctl fit` was killed, resume it, or wait"
+                f" for {ORPHANED_S / 60:g} minutes"
+            )
         return f"busy with job {self.job!r}; stop it first"
 
     def _refuse(self, peer: bytes, request_id: int, message: str) -> None:

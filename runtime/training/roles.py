@@ -1,4 +1,6 @@
-"""Starts a node's role in a job: the loop of a server, or the calls that an edge or a client accepts."""
+"""Starts a node's role in a job: the loop of a server, or the calls that an edge or a client
+accepts.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +20,14 @@ from drlctl.runtime.training.split.rounds import start_split_device, start_split
 
 
 def start_role(node: JobNode, role: Role) -> JobLoop | FederatedClient | None:
-    """Start the role. Returns it if it has something to show: a server's records, or a client's view of the job."""
+    """Start the role.
+
+    Returns it if it has something to show: a server's records, or a client's view of the job.
+    """
     job = node.job
     if role in {"client", "peer"}:
         node.spawn(node.send_heartbeats(node.prepared.num_examples))
+
     match role:
         case "root" | "observer":
             loop = GossipObserver(node) if role == "observer" else _make_server(node)

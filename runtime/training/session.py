@@ -1,4 +1,5 @@
-"""Start a training job on running nodes, follow its progress, and restore the roles of restarted nodes.
+"""Start a training job on running nodes, follow its progress, and restore the roles of restarted
+nodes.
 
 with FitSession(job, assign_roles(job, upstreams, addresses), start=first_weights) as session:
     session.start()    # a job on the clients' own data calls `enrol` first
@@ -6,8 +7,9 @@ with FitSession(job, assign_roles(job, upstreams, addresses), start=first_weight
     weights, frozen = session.download_weights()
     session.stop()
 
-The server is the node with the role `root`, or `observer` in gossip and local training, where the clients have the role `peer`.
-The session connects to each node that has an address. A device without one is reached only through its edge, which passes on an invitation.
+The server is the node with the role `root`, or `observer` in gossip and local training, where the
+clients have the role `peer`. The session connects to each node that has an address. A device
+without one is reached only through its edge, which passes on an invitation.
 """
 
 from __future__ import annotations
@@ -47,7 +49,9 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
 PREPARE_S, PREPARE_NODE_S = 120.0, 10.0
-"""Time to import torch, load the data and create the network, and additional time per node, because nodes may share cores."""
+"""Time to import torch, load the data and create the network, and additional time per node, because
+nodes may share cores.
+"""
 POLL_S = 0.2
 CHECK_S = 2.0
 """Interval between checks that every node runs and has its role in the job."""
@@ -59,7 +63,10 @@ _ids = itertools.count(1 << 41)
 
 
 class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
-    """A client's reply to the invitation to a job on its own data. Without `ready` and `error`, it is absent or still loading."""
+    """A client's reply to the invitation to a job on its own data.
+
+    Without `ready` and `error`, it is absent or still loading.
+    """
 
     name: str
     edge: str = ""
@@ -69,7 +76,9 @@ class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FitSession:
-    """One job on running nodes. Leaving the `with` block closes the connections; the job continues unless it is stopped.
+    """One job on running nodes.
+
+    Leaving the `with` block closes the connections; the job continues unless it is stopped.
 
     A job on the clients' own data continues only for ORPHANED_S (participant.py).
     """
@@ -85,8 +94,9 @@ class FitSession:
     ) -> None:
         """`places` maps each node's name to its address and role.
 
-        `is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
-        `start` holds the initial weights of the job's model (model.py). `keys` is the folder of a keyring.
+        `is_gone` says whether a node has ended for good. By default, the session waits for every
+        node until its timeouts. `start` holds the initial weights of the job's model (model.py).
+        `keys` is the folder of a keyring.
         """
         self._start = start
         self.job = job
@@ -98,9 +108,13 @@ class FitSession:
         self._invitation: FitInvite | None = None
         self._signed_at_s = 0.0
         self._sessions = {
-            name: self._stack.enter_context(Session(context, place.address)) for name, place in self._places.items() if place.address
+            name: self._stack.enter_context(Session(context, place.address))
+            for name, place in self._places.items()
+            if place.address
         }
-        (self._server,) = (name for name, place in self._places.items() if place.role in {"root", "observer"})
+        (self._server,) = (
+            name for name, place in self._places.items() if place.role in {"root", "observer"}
+        )
 
     def __enter__(self) -> FitSession:
         return self
@@ -114,17 +128,21 @@ class FitSession:
         """Invite the clients of a job on their own data to load it, and return each client's reply.
 
         Once a quorum is ready, the others get a few times as long, but at least PREPARE_S.
-        Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
+        Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge
+        answers.
         """
         found = {name: EnrolledClient(name=name) for name in self._clients}
-        awaited = dict.fromkeys(found, time.perf_counter())  # client without a final reply -> when it was last heard
+        # Client without a final reply -> when it was last heard.
+        awaited = dict.fromkeys(found, time.perf_counter())
         began_at_s = time.perf_counter()
         until_s = math.inf
         while awaited and time.perf_counter() < until_s:
             for edge, reply in self._invite():
                 name = reply.client
                 if name in awaited and reply.is_final:
-                    found[name] = EnrolledClient(name=name, edge=edge, ready=reply.ready, error=reply.error)
+                    found[name] = EnrolledClient(
+                        name=name, edge=edge, ready=reply.ready, error=reply.error
+                    )
                     del awaited[name]
                 elif name in awaited:
                     found[name] = EnrolledClient(name=name, edge=edge)
@@ -135,16 +153,25 @@ class FitSession:
                 patience_s = max(PREPARE_S, PATIENCE_ROUNDS * (time.perf_counter() - began_at_s))
                 until_s = min(until_s, began_at_s + patience_s)
 
-            awaited = {name: heard_s for name, heard_s in awaited.items() if time.perf_counter() - heard_s < SILENT_S}
-            self._sessions[self._server].receive(POLL_S if awaited else 0.0)  # only a pause; a message is dropped
+            awaited = {
+                name: heard_s
+                for name, heard_s in awaited.items()
+                if time.perf_counter() - heard_s < SILENT_S
+            }
+            # Only a pause; a message is dropped.
+            self._sessions[self._server].receive(POLL_S if awaited else 0.0)
         return list(found.values())
 
-    def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
+    def start(
+        self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False
+    ) -> dict[str, FitReady]:
         """Give every node its role, from the top down. All nodes load at the same time.
 
-        Clients with their own data get their roles from `enrol` instead. Their edges, if unreachable now, get theirs later from `revive`.
+        Clients with their own data get their roles from `enrol` instead. Their edges, if
+        unreachable now, get theirs later from `revive`.
 
-        Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
+        Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in
+        time, or if `given_up` returns true.
         """
         if self.job.data.is_own:
             requests = {self._server: self._send_start(self._server)}
@@ -170,7 +197,8 @@ class FitSession:
                 check()
                 raise PeerLost(
                     f"{name} was not ready for job {self.job.name!r} within {limit_s:g} s;"
-                    f" {len(ready)} of {len(requests)} nodes were: use fewer clients, or a host that is less busy"
+                    f" {len(ready)} of {len(requests)} nodes were: use fewer clients, or a host"
+                    " that is less busy"
                 ) from exc
         return ready
 
@@ -183,8 +211,8 @@ class FitSession:
         """Follow the job until it is done, and restore the roles of nodes that restart.
 
         `on_trouble` gets each new message of the server about a job that continues.
-        Returns the last report, with the records of all rounds. Raises RoundFailed if the job failed, PeerLost if the server does not
-        answer, or if the server or all clients have ended.
+        Returns the last report, with the records of all rounds. Raises RoundFailed if the job
+        failed, PeerLost if the server does not answer, or if the server or all clients have ended.
         """
         records: dict[int, RoundRecord] = {}
         until_s = time.perf_counter() + timeout_s
@@ -196,15 +224,20 @@ class FitSession:
                 records[record.round] = record
                 if on_record is not None:
                     on_record(record, report)
+
             if report.phase == "failed":
                 raise RoundFailed(f"job {self.job.name!r}: {report.message}")
             if report.message not in {"", message}:
                 on_trouble(report.message)
+
             message = report.message
             if report.phase == "done" and max(records, default=0) >= report.round:
                 return replace(report, records=tuple(records[number] for number in sorted(records)))
             if time.perf_counter() > until_s:
-                raise PeerLost(f"job {self.job.name!r} was not done within {timeout_s:g} s: {report.round} rounds")
+                raise PeerLost(
+                    f"job {self.job.name!r} was not done within {timeout_s:g} s: {report.round}"
+                    " rounds"
+                )
             if time.perf_counter() > check_at_s:
                 self._check_clients(report)
                 self.revive()
@@ -212,7 +245,10 @@ class FitSession:
             self._sessions[self._server].receive(POLL_S)  # only a pause; a message is dropped
 
     def report(self, since_round: int = 0, patience_s: float = PREPARE_S) -> FitReport:
-        """The server's report. Raises PeerLost if the server, or one restarted in its place, does not answer within `patience_s`.
+        """The server's report.
+
+        Raises PeerLost if the server, or one restarted in its place, does not answer within
+        `patience_s`.
 
         If the server has ended, raises PeerLost within RESPONSE_S.
         """
@@ -225,43 +261,68 @@ class FitSession:
                 if time.perf_counter() > until_s:
                     raise
                 continue
+
             if isinstance(reply, FitReport):
                 return reply
             # The server does not know the job, as after a restart. So it gets its role again.
-            self._await_ready(self._server, self._send_start(self._server), until_s + RESPONSE_S, lambda: self._check(self._server))
+            self._await_ready(
+                self._server,
+                self._send_start(self._server),
+                until_s + RESPONSE_S,
+                lambda: self._check(self._server),
+            )
 
     def download_weights(self) -> list[np.ndarray]:
-        """The server's latest weights float32 [P], and the frozen ones float32 [F]. Raises InvalidInput for a `local` job, PeerLost."""
-        return fetch_weights(self._sessions[self._server], WeightsQuery(request_id=next(_ids), job=self.job.name))
+        """The server's latest weights float32 [P], and the frozen ones float32 [F].
+
+        Raises InvalidInput for a `local` job, PeerLost.
+        """
+        return fetch_weights(
+            self._sessions[self._server], WeightsQuery(request_id=next(_ids), job=self.job.name)
+        )
 
     def set_tau(self, tau: int) -> None:
-        """Set the local steps per round (tau) of the following rounds. Each record has the value that its round used.
+        """Set the local steps per round (tau) of the following rounds.
+
+        Each record has the value that its round used.
 
         Raises InvalidInput for a tau outside 1..max_tau, or a job whose rule is not `decided`.
         """
         rule = self.job.tau
         if rule.rule != "decided" or not 1 <= tau <= rule.max_tau:
-            raise InvalidInput(f"set_tau needs a job with tau.rule 'decided' and tau in 1..{rule.max_tau}, got {rule.rule!r} and {tau}")
+            raise InvalidInput(
+                f"set_tau needs a job with tau.rule 'decided' and tau in 1..{rule.max_tau}, got"
+                f" {rule.rule!r} and {tau}"
+            )
         self._sessions[self._server].send(SetTau(job=self.job.name, tau=tau))
 
     def revive(self) -> None:
         """Restore the roles of nodes that have restarted. Skips nodes that do not answer.
 
-        `report` restores the server's role, and edges restore the roles of the devices that they invite.
+        `report` restores the server's role, and edges restore the roles of the devices that they
+        invite.
         """
         for name in self._list_present():
             try:
-                # A node without its role answers with a Failure. The query starts at the last round, because no records are needed.
-                if name != self._server and isinstance(self._query(name, self.job.rounds, connect_s=POLL_S), Failure):
-                    self._send_start(name)  # no need to wait for FitReady: the node joins when it is ready
+                # A node without its role answers with a Failure. The query starts at the last
+                # round, because no records are needed.
+                if name != self._server and isinstance(
+                    self._query(name, self.job.rounds, connect_s=POLL_S), Failure
+                ):
+                    # No need to wait for FitReady: the node joins when it is ready.
+                    self._send_start(name)
             except PeerLost:
                 continue
-        if len(self._sessions) < len(self._places):  # some devices have no address, and need the invitation
+
+        # Some devices have no address, and need the invitation.
+        if len(self._sessions) < len(self._places):
             with suppress(PeerLost, InvalidInput):
                 self._invite()
 
     def stop(self, *, erase: bool = False) -> None:
-        """Stop the job on every node that answers. `erase` also removes the job's state from the nodes' disks.
+        """Stop the job on every node that answers.
+
+        `erase` also removes the job's state from the nodes' disks.
 
         Requests go to all nodes before the first reply is awaited.
         """
@@ -271,19 +332,26 @@ class FitSession:
             with suppress(PeerLost):
                 self._sessions[name].send(stop, timeout_s=RESPONSE_S)
                 asked.append(name)
+
         until_s = time.perf_counter() + RESPONSE_S
         for name in asked:
             with suppress(PeerLost):
-                self._sessions[name].answer(stop.request_id, max(POLL_S, until_s - time.perf_counter()))
+                self._sessions[name].answer(
+                    stop.request_id, max(POLL_S, until_s - time.perf_counter())
+                )
 
     # ------------------------------------------------------------ details
 
     def _sort_nodes(self) -> list[str]:
-        return sorted(self._sessions, key=lambda name: ROLES_DOWNWARDS.index(self._places[name].role))
+        return sorted(
+            self._sessions, key=lambda name: ROLES_DOWNWARDS.index(self._places[name].role)
+        )
 
     @property
     def _clients(self) -> tuple[str, ...]:
-        return tuple(name for name, place in self._places.items() if place.role in {"client", "peer"})
+        return tuple(
+            name for name, place in self._places.items() if place.role in {"client", "peer"}
+        )
 
     @property
     def _between(self) -> list[str]:
@@ -300,9 +368,15 @@ class FitSession:
         lost = []
         for edge in edges:
             try:
-                replies += [(edge, reply) for reply in invite_devices(self._sessions[edge], self._make_invitation(), RESPONSE_S)]
+                replies += [
+                    (edge, reply)
+                    for reply in invite_devices(
+                        self._sessions[edge], self._make_invitation(), RESPONSE_S
+                    )
+                ]
             except PeerLost as exc:
                 lost.append(f"{edge}: {exc}")
+
         if len(lost) == len(edges):
             raise PeerLost("\n".join(lost))
         return replies
@@ -311,7 +385,9 @@ class FitSession:
         now_s = time.time()
         if self._invitation is None or abs(now_s - self._signed_at_s) > RENEW_S:
             key = self._keyring.own if self._keyring is not None else read_own_key()
-            self._invitation = sign_invitation(Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key)
+            self._invitation = sign_invitation(
+                Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key
+            )
             self._signed_at_s = now_s
         return replace(self._invitation, request_id=next(_ids))
 
@@ -321,29 +397,48 @@ class FitSession:
 
     def _check(self, name: str) -> None:
         if self._is_gone(name):
-            raise PeerLost(f"{name} has ended, and job {self.job.name!r} cannot continue without it")
+            raise PeerLost(
+                f"{name} has ended, and job {self.job.name!r} cannot continue without it"
+            )
 
     def _check_clients(self, report: FitReport) -> None:
-        """Raise PeerLost if no client is reachable. Otherwise the server would wait for deadlines."""
+        """Raise PeerLost if no client is reachable.
+
+        Otherwise the server would wait for deadlines.
+        """
         if self.job.architecture == "centralised" and (report.joined or report.phase != "joining"):
             return  # the server already has examples to train on
         if all(map(self._is_cut_off, self._clients)):
             gone = ", ".join(filter(self._is_gone, self._sort_nodes()))
-            raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
+            raise PeerLost(
+                f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}"
+            )
 
     def _is_cut_off(self, client: str) -> bool:
         """Whether the client, or a node between it and the server, has ended."""
-        upstreams = [name for name, place in self._places.items() if place.role in BETWEEN and client in place.clients]
+        upstreams = [
+            name
+            for name, place in self._places.items()
+            if place.role in BETWEEN and client in place.clients
+        ]
         return any(self._is_gone(name) for name in (client, *upstreams))
 
     def _send_start(self, name: str) -> int:
         place = self._places[name]
         request_id = next(_ids)
-        start = FitStart(request_id=request_id, job=self.job, role=place.role, clients=place.clients, client=place.client)
+        start = FitStart(
+            request_id=request_id,
+            job=self.job,
+            role=place.role,
+            clients=place.clients,
+            client=place.client,
+        )
         self._sessions[name].send(start)
         return request_id
 
-    def _await_ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
+    def _await_ready(
+        self, name: str, request_id: int, until_s: float, check: Callable[[], None]
+    ) -> FitReady:
         reply = self._await_reply(name, request_id, until_s, check)
         if isinstance(reply, WeightsQuery):  # the node needs the initial weights before it is ready
             send_weights(self._sessions[name], reply, self._start)
@@ -356,10 +451,15 @@ class FitSession:
 
     def _query(self, name: str, since_round: int, connect_s: float = RESPONSE_S) -> Message:
         request_id = next(_ids)
-        self._sessions[name].send(FitQuery(request_id=request_id, job=self.job.name, since_round=since_round), timeout_s=connect_s)
+        self._sessions[name].send(
+            FitQuery(request_id=request_id, job=self.job.name, since_round=since_round),
+            timeout_s=connect_s,
+        )
         return self._sessions[name].answer(request_id, RESPONSE_S)
 
-    def _await_reply(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> Message:
+    def _await_reply(
+        self, name: str, request_id: int, until_s: float, check: Callable[[], None]
+    ) -> Message:
         """Wait for a reply, and call `check` regularly, which raises if no reply can come."""
         while True:
             rest_s = until_s - time.perf_counter()

@@ -1,7 +1,9 @@
-"""The trainer for a node's role in a job. Needs the `train` extra, so the training thread imports this module when a job starts.
+"""The trainer for a node's role in a job.
 
-A trainer holds a node's networks and data. Its attribute `prepared` is its reply to `Prepare`. It has a method for each task of its role
-(`METHODS` in worker.py), and only one thread may use it.
+Needs the `train` extra, so the training thread imports this module when a job starts.
+
+A trainer holds a node's networks and data. Its attribute `prepared` is its reply to `Prepare`. It
+has a method for each task of its role (`METHODS` in worker.py), and only one thread may use it.
 """
 
 from __future__ import annotations
@@ -21,14 +23,24 @@ from drlctl.runtime.training.gossip.trainer import ObserverTrainer, PeerTrainer
 from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 
-Trainer = ClientTrainer | ServerTrainer | ExampleSource | CentralTrainer | SplitDevice | SplitServer | PeerTrainer | ObserverTrainer
+Trainer = (
+    ClientTrainer
+    | ServerTrainer
+    | ExampleSource
+    | CentralTrainer
+    | SplitDevice
+    | SplitServer
+    | PeerTrainer
+    | ObserverTrainer
+)
 
 
 def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
     """Create the trainer for the node's role.
 
-    Raises a DrlctlError if the job cannot run here: an unknown factory, data set, compressor or aggregator, or another job's saved state.
-    The role `root` is the job's server, and `server` is the edge in split learning. Gossip has `peer`s that train and an `observer`.
+    Raises a DrlctlError if the job cannot run here: an unknown factory, data set, compressor or
+    aggregator, or another job's saved state. The role `root` is the job's server, and `server` is
+    the edge in split learning. Gossip has `peer`s that train and an `observer`.
     """
     job = prepare.job
     match prepare.role:
@@ -55,10 +67,13 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
 
 
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
-    """Choose the hardware on which the node trains, and return it with a name for users. Raises InvalidConfig for a missing GPU.
+    """Choose the hardware on which the node trains, and return it with a name for users.
 
-    `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it is empty, a job on the clients' own
-    data gets a CUDA GPU or else all cores, and any other job gets one core.
+    Raises InvalidConfig for a missing GPU.
+
+    `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it
+    is empty, a job on the clients' own data gets a CUDA GPU or else all cores, and any other job
+    gets one core.
 
     Only the clients of federated and hierarchical jobs may use a GPU or more than one core.
     """
@@ -75,6 +90,7 @@ def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
         return Hardware(device=kind), "Apple GPU"
     else:
         raise InvalidConfig(
-            f"torch {torch.__version__} finds no {train_on} on this node; install a build of torch for it, or --train-on cpu"
+            f"torch {torch.__version__} finds no {train_on} on this node; install a build of torch"
+            " for it, or --train-on cpu"
         )
     return hardware, f"{hardware.threads} core{'s' if hardware.threads > 1 else ''}"

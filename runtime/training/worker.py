@@ -1,10 +1,14 @@
-"""The training thread of a node. Networks and data stay in it; it exchanges only messages and arrays with the poll loop.
+"""The training thread of a node.
 
-A job begins with the task `Prepare`, which makes the trainer for the node's role, and ends with `Forget`. Each task in METHODS is
-a call of one of the trainer's methods. While it trains, the trainer calls `_after_step`, which paces and cancels its steps.
+Networks and data stay in it; it exchanges only messages and arrays with the poll loop.
 
-Training yields to requests. On an emulated tier, a step takes `slowdown` times its duration on this host, excluding time in which the tier
-computes for requests. On any tier, the thread lowers itself to the lowest priority before its first step, if the system allows that.
+A job begins with the task `Prepare`, which makes the trainer for the node's role, and ends with
+`Forget`. Each task in METHODS is a call of one of the trainer's methods. While it trains, the
+trainer calls `_after_step`, which paces and cancels its steps.
+
+Training yields to requests. On an emulated tier, a step takes `slowdown` times its duration on this
+host, excluding time in which the tier computes for requests. On any tier, the thread lowers itself
+to the lowest priority before its first step, if the system allows that.
 """
 
 from __future__ import annotations
@@ -29,7 +33,15 @@ from drlctl.runtime.host.job_thread import JobThread, lower_priority
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
 from drlctl.runtime.training.common.parts import MAX_WEIGHTS_BYTES
-from drlctl.runtime.training.common.tasks import STEP, CancelTask, Evaluate, Forget, Prepare, Prepared, Save
+from drlctl.runtime.training.common.tasks import (
+    STEP,
+    CancelTask,
+    Evaluate,
+    Forget,
+    Prepare,
+    Prepared,
+    Save,
+)
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Decode,
@@ -47,9 +59,14 @@ from drlctl.runtime.training.split.tasks import SplitTask
 
 LOWEST_PRIORITY = 19
 REPORT_INTERVAL_S = 0.02
-"""Minimum interval between reports of finished local steps, so that fast steps do not wake the poll loop each time."""
+"""Minimum interval between reports of finished local steps, so that fast steps do not wake the poll
+loop each time.
+"""
 MAX_WAIT_S = 0.5
-"""Maximum interval between checks whether the node stops. Leaving the job interrupts the wait at once."""
+"""Maximum interval between checks whether the node stops.
+
+Leaving the job interrupts the wait at once.
+"""
 MAX_TRIALS, TRIAL_S = 100, 0.5
 """Maximum number and duration of trial steps before a job's first step, on an emulated tier."""
 
@@ -75,16 +92,21 @@ METHODS: dict[type[TrainingTask], str] = {
 
 
 class Cancelled(Exception):
-    """Raised to stop local steps because their round is out of date, or because the node is leaving the job."""
+    """Raised to stop local steps because their round is out of date, or because the node is leaving
+    the job.
+    """
 
 
 class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
     """Runs training tasks one after another.
 
-    `busy_s` returns the time that the node has computed for requests. `access` has the operator's permissions for training jobs.
+    `busy_s` returns the time that the node has computed for requests. `access` has the operator's
+    permissions for training jobs.
     """
 
-    def __init__(self, wake: Callable[[], None], busy_s: Callable[[], float], access: TrainingAccess) -> None:
+    def __init__(
+        self, wake: Callable[[], None], busy_s: Callable[[], float], access: TrainingAccess
+    ) -> None:
         super().__init__("trainer", self._try, wake)
         self._busy_s = busy_s
         self._access = access
@@ -93,14 +115,20 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._leaving = threading.Event()
         """Set from the moment at which a Forget is queued until it is carried out."""
         self._awaited: set[int] = set()
-        """Numbers of the queued and running tasks that are not cancelled. The poll loop's thread changes it in `submit`."""
+        """Numbers of the queued and running tasks that are not cancelled.
+
+        The poll loop's thread changes it in `submit`.
+        """
         self._trainer: Any = None
         self._folder: Path | None = None
         self._slowdown = 1.0
         self._step_s = 0.0
         """The job's own duration of a local step, which overrides the slowdown; 0 for none."""
         self._steps = ShortestDurations()
-        """The shortest duration of each kind of step on this host. An emulated tier takes `_slowdown` times as long."""
+        """The shortest duration of each kind of step on this host.
+
+        An emulated tier takes `_slowdown` times as long.
+        """
         self._step_began = (0.0, 0.0)
         """(`time.perf_counter()`, `busy_s()`) at the start of the current step."""
         self._task = TrainingTask()
@@ -108,7 +136,10 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._reported_at_s = 0.0
 
     def submit(self, task: TrainingTask) -> None:
-        """Queue a task, whose result will appear in `done`. Cancelling and leaving the job take effect at once."""
+        """Queue a task, whose result will appear in `done`.
+
+        Cancelling and leaving the job take effect at once.
+        """
         if isinstance(task, CancelTask):
             self._awaited.discard(task.number)
             return
@@ -125,7 +156,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             return None
         except (DrlctlError, OSError) as exc:
             result = TrainingResult(error=str(exc) or repr(exc))
-        except BaseException as exc:  # noqa: BLE001  # users' code may raise anything, even SystemExit: the round fails, not the node
+        # users' code may raise anything, even SystemExit: the round fails, not the node.
+        except BaseException as exc:  # noqa: BLE001
             result = TrainingResult(error=f"{type(exc).__name__}: {exc}")
         finally:
             self._awaited.discard(task.number)
@@ -141,9 +173,11 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
                 shutil.rmtree(self._folder)
             self._folder = None
             return None
+
         method = getattr(self._trainer, METHODS[type(task)])
         if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
             return method(task)
+
         self._num_steps = 0
         self._reported_at_s = time.perf_counter()
         lower_priority(LOWEST_PRIORITY)
@@ -155,11 +189,13 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return replace(done, compute_s=time.perf_counter() - began_s)
 
     def _prepare(self, task: Prepare) -> Prepared:
-        job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)  # before any import, for every role
+        # Before any import, for every role.
+        job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)
         task = replace(task, job=job)
         self._folder = task.folder
         if task.role == "relay":  # it only forwards messages, so it needs no trainer
             return Prepared()
+
         self._slowdown = task.slowdown
         self._step_s = job.local.step_s
         self._steps = ShortestDurations()
@@ -167,30 +203,46 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             self._trainer, hardware = self._make_trainer(task)
         except ModuleNotFoundError as exc:
             raise make_extra_error(f"this node has no {exc.name}, and training", "train") from exc
+
         prepared: Prepared = self._trainer.prepared
-        num_bytes = np.dtype(np.float32).itemsize * (prepared.num_parameters + (0 if prepared.base is None else prepared.base.size))
+        num_bytes = np.dtype(np.float32).itemsize * (
+            prepared.num_parameters + (0 if prepared.base is None else prepared.base.size)
+        )
         if num_bytes > MAX_WEIGHTS_BYTES:
-            raise InvalidModel(f"the weights take {num_bytes} bytes, expected at most {MAX_WEIGHTS_BYTES}; use a smaller network")
+            raise InvalidModel(
+                f"the weights take {num_bytes} bytes, expected at most {MAX_WEIGHTS_BYTES}; use a"
+                " smaller network"
+            )
         if self._slowdown > 1 and hasattr(self._trainer, "time_step"):
             self._time_first_steps(self._trainer.time_step)
         return replace(prepared, hardware=hardware)
 
     def _make_trainer(self, task: Prepare) -> tuple[Any, str]:
-        """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
-        # A node that only averages needs no torch: an aggregating edge, and any server if the clients have their own data.
+        """The trainer, and the name of its hardware.
+
+        Its modules are imported here, so that a node without jobs needs none of them.
+        """
+        # A node that only averages needs no torch: an aggregating edge, and any server if the
+        # clients have their own data.
         if task.role == "aggregator" or (task.job.data.is_own and task.role != "client"):
-            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task), ""
+            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(
+                task
+            ), ""
+
         import_for_good("torch")
         trainers = importlib.import_module("drlctl.runtime.training.trainers")
         if task.job.data.is_own:  # a client reads all its files
-            lower_priority(LOWEST_PRIORITY)  # not earlier: requests wait for the interpreter's lock while torch is loaded
+            # Not earlier: requests wait for the interpreter's lock while torch is loaded.
+            lower_priority(LOWEST_PRIORITY)
+
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
         self._begin_step()
         return trainers.make_trainer(replace(task, hardware=hardware), self._after_step), name
 
     def _time_first_steps(self, step_s: Callable[[], float | None]) -> None:
-        """Measure the duration of a step before the first one, which is slower because of cold caches and would be scaled by `slowdown`.
+        """Measure the duration of a step before the first one, which is slower because of cold
+        caches and would be scaled by `slowdown`.
 
         Takes the fastest of many trial steps, because a busy host disturbs most of them.
         """
@@ -204,17 +256,25 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._step_began = (time.perf_counter(), self._busy_s())
 
     def _after_step(self, kind: str) -> None:
-        """Wait until the emulated tier would have finished the step. Raises Cancelled if the round is out of date.
+        """Wait until the emulated tier would have finished the step.
 
-        `kind` is STEP for a local step, or names other work with a duration of its own, such as a gradient without a step.
+        Raises Cancelled if the round is out of date.
+
+        `kind` is STEP for a local step, or names other work with a duration of its own, such as a
+        gradient without a step.
         """
         began_s, busy_before_s = self._step_began
         shortest_s = self._steps.add(kind, time.perf_counter() - began_s)
         emulated_s = self._slowdown * shortest_s if self._slowdown > 1 else 0.0
         if kind == STEP:
             emulated_s = self._step_s or emulated_s
-        while not (self.stopping.is_set() or self._leaving.is_set()) and self._task.number in self._awaited:
-            trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)  # time for requests does not count
+
+        while (
+            not (self.stopping.is_set() or self._leaving.is_set())
+            and self._task.number in self._awaited
+        ):
+            # Time for requests does not count.
+            trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)
             rest_s = emulated_s - max(trained_s, 0.0)
             if rest_s <= 0:
                 self._begin_step()
@@ -230,5 +290,11 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         now_s = time.perf_counter()
         if isinstance(self._task, LocalSteps) and now_s - self._reported_at_s >= REPORT_INTERVAL_S:
             self._reported_at_s = now_s
-            self.done.append(StepsTaken(number=self._task.number, round=self._task.order.round, num_steps=self._num_steps))
+            self.done.append(
+                StepsTaken(
+                    number=self._task.number,
+                    round=self._task.order.round,
+                    num_steps=self._num_steps,
+                )
+            )
             self._wake()

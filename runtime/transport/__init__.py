@@ -1,1 +1,3 @@
-"""Messages on the wire: frames, codecs, ZeroMQ sockets, emulated links, and the session of a client."""
+"""Messages on the wire: frames, codecs, ZeroMQ sockets, emulated links, and the session of a
+client.
+"""

@@ -1,7 +1,8 @@
 """Authentication of ZeroMQ connections: CURVE with the keys of a keyring.
 
-libzmq asks a ZAP handler (https://rfc.zeromq.org/spec/27/) about each new connection. Without a reply, it refuses the connection.
-The handler knows connections only until they are accepted, so the receiver checks the key of each message again.
+libzmq asks a ZAP handler (https://rfc.zeromq.org/spec/27/) about each new connection. Without a
+reply, it refuses the connection. The handler knows connections only until they are accepted, so the
+receiver checks the key of each message again.
 """
 
 from __future__ import annotations
@@ -20,15 +21,22 @@ from drlctl.runtime.keys.keyring import CHECK_S, Keyring
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Maximum number of refused connections that are logged, so that unknown peers cannot fill the disk."""
+"""Maximum number of refused connections that are logged, so that unknown peers cannot fill the
+disk.
+"""
 _DOMAIN = b"drlctl"
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
 
 class Gatekeeper:
-    """Admits the holders of allowed keys to one server socket. ConnectionGuard ends the connections of revoked ones."""
+    """Admits the holders of allowed keys to one server socket.
 
-    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], server: zmq.Socket[bytes], keyring: Keyring) -> None:
+    ConnectionGuard ends the connections of revoked ones.
+    """
+
+    def __init__(
+        self, context: zmq.Context[zmq.Socket[bytes]], server: zmq.Socket[bytes], keyring: Keyring
+    ) -> None:
         self._keyring = keyring
         self._refused: set[tuple[bytes, ...]] = set()
         self.last_refusal = ("", -math.inf)
@@ -40,7 +48,10 @@ class Gatekeeper:
             self._zap.bind(_ZAP_ADDRESS)
         except zmq.ZMQError as exc:
             self._zap.close()
-            raise InvalidConfig("a process can have only one server with keys per ZeroMQ context") from exc
+            raise InvalidConfig(
+                "a process can have only one server with keys per ZeroMQ context"
+            ) from exc
+
         server.setsockopt(zmq.CURVE_SERVER, 1)
         server.setsockopt(zmq.CURVE_SECRETKEY, keyring.own.curve_secret)
         server.setsockopt(zmq.ZAP_DOMAIN, _DOMAIN)
@@ -69,16 +80,26 @@ class Gatekeeper:
         if holder is None:
             self.last_refusal = address.decode(errors="replace"), time.monotonic()
             self._log_refusal(address, credentials)
-            # "temporary", because clients never try again after 400, also if the key is allowed later
-            self._zap.send_multipart([version, request_id, b"300", b"this key is not allowed", b"", b""])
+            # "temporary", because clients never try again after 400, also if the key is allowed
+            # later
+            self._zap.send_multipart(
+                [version, request_id, b"300", b"this key is not allowed", b"", b""]
+            )
         else:
-            self._zap.send_multipart([version, request_id, b"200", b"OK", credentials[0].hex().encode(), b""])
+            self._zap.send_multipart(
+                [version, request_id, b"200", b"OK", credentials[0].hex().encode(), b""]
+            )
 
     def _log_refusal(self, address: bytes, credentials: list[bytes]) -> None:
         """Log a refusal once per address and key, because clients retry several times a second."""
-        if (refused := (address, *credentials)) not in self._refused and len(self._refused) < MAX_LOGGED:
+        if (refused := (address, *credentials)) not in self._refused and len(
+            self._refused
+        ) < MAX_LOGGED:
             self._refused.add(refused)
-            log.warning("refused a connection from %s, because its key is not allowed here", address.decode(errors="replace"))
+            log.warning(
+                "refused a connection from %s, because its key is not allowed here",
+                address.decode(errors="replace"),
+            )
 
 
 def use_keys(client: zmq.Socket[bytes], own: OwnKey, server: bytes) -> None:

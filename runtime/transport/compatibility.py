@@ -1,7 +1,8 @@
 """Checks the protocol numbers of two processes, and reports which of them needs an upgrade.
 
-Versions with the same protocol number work together. Within one number, messages only grow, and a reader skips fields that it does
-not know. If it meets an unknown kind of message or an unknown value, it is therefore the older one.
+Versions with the same protocol number work together. Within one number, messages only grow, and a
+reader skips fields that it does not know. If it meets an unknown kind of message or an unknown
+value, it is therefore the older one.
 
 No version may change these two things:
 
@@ -28,13 +29,18 @@ _BEGINNING = re.compile(rb"drl(?P<number>\d{1,6})(?P<notice>!(?P<software>[\w.+!
 
 
 def check_version(header: bytes, error: Exception | None = None) -> None:
-    """Raise OtherVersion if a header cannot be decoded because another version sent it. `error` is the decoder's exception."""
+    """Raise OtherVersion if a header cannot be decoded because another version sent it.
+
+    `error` is the decoder's exception.
+    """
     if (found := _BEGINNING.match(header)) is None:
         return
     number = int(found["number"])
     version = f"version {found['software'].decode()}, " if found["software"] else ""
     if number != WIRE_VERSION:
-        raise OtherVersion(f"{version}protocol {number} against {WIRE_VERSION}", is_older=number < WIRE_VERSION)
+        raise OtherVersion(
+            f"{version}protocol {number} against {WIRE_VERSION}", is_older=number < WIRE_VERSION
+        )
     if found["notice"]:
         raise OtherVersion(f"{version}a message to it was not understood", is_older=True)
     if error is not None and has_unknown_name(error):
@@ -43,4 +49,6 @@ def check_version(header: bytes, error: Exception | None = None) -> None:
 
 def make_unknown_name_error(error: Exception) -> OtherVersion:
     """The error for a message with a name that only a newer version knows."""
-    return OtherVersion(f"a message from it was not understood: {str(error)[:MAX_DETAIL_CHARS]}", is_older=False)
+    return OtherVersion(
+        f"a message from it was not understood: {str(error)[:MAX_DETAIL_CHARS]}", is_older=False
+    )

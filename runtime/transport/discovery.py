@@ -1,8 +1,9 @@
 """Announcements of edges on the local network, by multicast DNS over IPv4. Needs the extra `mdns`.
 
-An announcement has the edge's key and addresses, signed with that key. Anybody can send one, so it only says where to look: the
-device decides which keys it trusts, the connection proves the key, and the edge tells its models there.
-An edge runs an `Announcer`, and a device a `Browser` (runtime/node/process.py).
+An announcement has the edge's key and addresses, signed with that key. Anybody can send one, so it
+only says where to look: the device decides which keys it trusts, the connection proves the key, and
+the edge tells its models there. An edge runs an `Announcer`, and a device a `Browser`
+(runtime/node/process.py).
 Sources: RFC 6762 (multicast DNS) and RFC 6763 (service discovery), 2013.
 """
 
@@ -36,13 +37,17 @@ CHECK_S = 1.0
 CALM_S = 0.05
 """Shortest time between two readings of the announcements, however many arrive."""
 AGAIN_S = 15.0
-"""A device without an edge starts its search again after this time. zeroconf asks four times in it, and then waits for an hour."""
+"""A device without an edge starts its search again after this time. zeroconf asks four times in it,
+and then waits for an hour.
+"""
 MAX_HOSTS = 8
 """Most addresses in an announcement. A text record has at most 255 bytes."""
 MAX_NAMES = 1024
 """Maximum number of announcements that are kept. The oldest is dropped first."""
 MAX_STRANGERS = 4
-"""Most addresses with untrusted keys that are reported, for the operator who has forgotten to allow one."""
+"""Most addresses with untrusted keys that are reported, for the operator who has forgotten to allow
+one.
+"""
 _PLACE = re.compile(r"[0-9]{1,3}(\.[0-9]{1,3}){3}:[0-9]{1,5}")
 _is_signed = functools.lru_cache(MAX_NAMES)(is_signed)
 
@@ -53,17 +58,32 @@ Announcement = Mapping[bytes, bytes | None]
 def make_announcement(own: OwnKey, hosts: Sequence[str], port: int) -> dict[bytes, bytes]:
     """The text records of an edge that listens on these IPv4 addresses."""
     places = ",".join(f"{host}:{port}" for host in hosts[:MAX_HOSTS])
-    return {b"key": own.public.encode(), b"at": places.encode(), b"sig": own.sign(_make_signed_text(places)).encode()}
+    return {
+        b"key": own.public.encode(),
+        b"at": places.encode(),
+        b"sig": own.sign(_make_signed_text(places)).encode(),
+    }
 
 
-def extract_addresses(announcements: Iterable[Announcement], trusts: Callable[[str], bool]) -> tuple[str, ...]:
-    """The addresses that trusted keys have signed, then a few with other keys. Forged and broken announcements are left out."""
+def extract_addresses(
+    announcements: Iterable[Announcement], trusts: Callable[[str], bool]
+) -> tuple[str, ...]:
+    """The addresses that trusted keys have signed, then a few with other keys.
+
+    Forged and broken announcements are left out.
+    """
     trusted = set[str]()
     strangers = set[str]()
     for records in announcements:
-        key, places, signature = ((records.get(name) or b"").decode("ascii", "replace") for name in (b"key", b"at", b"sig"))
-        if not KEY_PATTERN.fullmatch(key) or not all(_PLACE.fullmatch(place) for place in places.split(",")):
+        key, places, signature = (
+            (records.get(name) or b"").decode("ascii", "replace")
+            for name in (b"key", b"at", b"sig")
+        )
+        if not KEY_PATTERN.fullmatch(key) or not all(
+            _PLACE.fullmatch(place) for place in places.split(",")
+        ):
             continue
+
         addresses = [f"tcp://{key}@{place}" for place in places.split(",")]
         if not trusts(addresses[0]):
             strangers.add(addresses[0])
@@ -73,12 +93,18 @@ def extract_addresses(announcements: Iterable[Announcement], trusts: Callable[[s
 
 
 def _make_signed_text(places: str) -> bytes:
-    """The bytes that an announcement signs. They begin with the service name, because the same key also signs releases."""
+    """The bytes that an announcement signs.
+
+    They begin with the service name, because the same key also signs releases.
+    """
     return f"{SERVICE} {places}".encode()
 
 
 class _Multicast(ABC):
-    """A thread with multicast sockets, which are opened again when the host's addresses change. Raises MissingExtra."""
+    """A thread with multicast sockets, which are opened again when the host's addresses change.
+
+    Raises MissingExtra.
+    """
 
     def __init__(self) -> None:
         require("mdns")
@@ -100,21 +126,36 @@ class _Multicast(ABC):
         while not self._closing.is_set():
             try:
                 hosts = self._hosts()
-                with contextlib.closing(zeroconf.Zeroconf(interfaces=hosts)) as mdns, self._active(mdns, hosts):
-                    while not self._closing.wait(CALM_S) and self._hosts() == hosts and self._refresh(mdns):
+                with (
+                    contextlib.closing(zeroconf.Zeroconf(interfaces=hosts)) as mdns,
+                    self._active(mdns, hosts),
+                ):
+                    while (
+                        not self._closing.wait(CALM_S)
+                        and self._hosts() == hosts
+                        and self._refresh(mdns)
+                    ):
                         self._changed.wait(CHECK_S)
                         self._changed.clear()
             except (OSError, RuntimeError, zeroconf.Error) as exc:
                 if repr(exc) != logged:
-                    log.warning("multicast DNS does not work, and is tried again each second: %s", logged := repr(exc))
+                    log.warning(
+                        "multicast DNS does not work, and is tried again each second: %s",
+                        logged := repr(exc),
+                    )
                 self._closing.wait(CHECK_S)
 
     def _hosts(self) -> list[str]:
         return list_own_hosts()
 
     @abstractmethod
-    def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
-        """Start to announce or to browse on newly opened sockets. The returned context ends before they are closed."""
+    def _active(
+        self, mdns: Zeroconf, hosts: list[str]
+    ) -> contextlib.AbstractContextManager[object]:
+        """Start to announce or to browse on newly opened sockets.
+
+        The returned context ends before they are closed.
+        """
 
     def _refresh(self, mdns: Zeroconf) -> bool:
         """Called after each change, and every CHECK_S. False opens the sockets again."""
@@ -134,14 +175,25 @@ class Announcer(_Multicast):
     def _hosts(self) -> list[str]:
         if not ipaddress.ip_address(self._host).is_unspecified:
             return [self._host]
-        return [host for host in list_own_hosts() if not ipaddress.ip_address(host).is_loopback] or [LOOPBACK]
+        return [
+            host for host in list_own_hosts() if not ipaddress.ip_address(host).is_loopback
+        ] or [LOOPBACK]
 
-    def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
+    def _active(
+        self, mdns: Zeroconf, hosts: list[str]
+    ) -> contextlib.AbstractContextManager[object]:
         from zeroconf import ServiceInfo
 
         name = f"edge-{secrets.token_hex(8)}"  # nobody else has it, so there is no need to ask
         records = make_announcement(self._own, hosts, self._port)
-        info = ServiceInfo(SERVICE, f"{name}.{SERVICE}", self._port, properties=records, server=f"{name}.local.", parsed_addresses=hosts)
+        info = ServiceInfo(
+            SERVICE,
+            f"{name}.{SERVICE}",
+            self._port,
+            properties=records,
+            server=f"{name}.local.",
+            parsed_addresses=hosts,
+        )
         mdns.register_service(info, cooperating_responders=True)
         return contextlib.nullcontext()
 
@@ -161,13 +213,18 @@ class Browser(_Multicast):
         """Set by the device. Without an edge, the search starts again every AGAIN_S."""
         super().__init__()
 
-    def _active(self, mdns: Zeroconf, hosts: list[str]) -> contextlib.AbstractContextManager[object]:
+    def _active(
+        self, mdns: Zeroconf, hosts: list[str]
+    ) -> contextlib.AbstractContextManager[object]:
         from zeroconf import DNSQuestionType, ServiceBrowser
 
         self._names = {}
         self._again_at_s = time.monotonic() + AGAIN_S
-        # answers by multicast, because only one process of a host gets those that are sent to its address
-        return ServiceBrowser(mdns, SERVICE, handlers=[self._on_change], question_type=DNSQuestionType.QM)
+        # answers by multicast, because only one process of a host gets those that are sent to its
+        # address
+        return ServiceBrowser(
+            mdns, SERVICE, handlers=[self._on_change], question_type=DNSQuestionType.QM
+        )
 
     def _on_change(self, name: str, state_change: ServiceStateChange, **_: object) -> None:
         self._names.pop(name, None)
@@ -178,7 +235,9 @@ class Browser(_Multicast):
         self._changed.set()
 
     def _refresh(self, mdns: Zeroconf) -> bool:
-        addresses = extract_addresses((_read_records(mdns, name) for name in self._names.copy()), self._trusts)
+        addresses = extract_addresses(
+            (_read_records(mdns, name) for name in self._names.copy()), self._trusts
+        )
         if addresses != self.addresses:
             self.addresses = addresses
             self._wake()

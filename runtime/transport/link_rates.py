@@ -1,7 +1,7 @@
 """Rate traces of emulated links: constant, cellular, or replayed from measurements.
 
-The emulated links and the simulators draw the same trace for the same configuration and seed. A trace is piecewise constant on a grid
-of `GRID_S`, and repeats after its end.
+The emulated links and the simulators draw the same trace for the same configuration and seed. A
+trace is piecewise constant on a grid of `GRID_S`, and repeats after its end.
 """
 
 from __future__ import annotations
@@ -48,9 +48,9 @@ class ConstantRate(Config, kw_only=True, tag_field="kind", tag="constant"):
 class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
     """A rate that varies like a 4G uplink: log-normal around a median, with sudden fades.
 
-    log(rate / median) is a first-order autoregressive process with standard deviation `sigma` and correlation time `memory_s`. Fades
-    multiply the rate by `fade_factor`; a two-state Markov chain starts and ends them. This is a model, which repeats after 120 s.
-    `trace` replays measurements.
+    log(rate / median) is a first-order autoregressive process with standard deviation `sigma` and
+    correlation time `memory_s`. Fades multiply the rate by `fade_factor`; a two-state Markov chain
+    starts and ends them. This is a model, which repeats after 120 s. `trace` replays measurements.
     """
 
     median_bytes_per_s: Positive
@@ -68,18 +68,26 @@ class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
 
     def describe(self) -> str:
         """The rate in words."""
-        return f"cellular, median {self.median_bytes_per_s * 8e-6:.3g} Mbit/s, log-deviation {self.sigma:g}, fades"
+        return (
+            f"cellular, median {self.median_bytes_per_s * 8e-6:.3g} Mbit/s, log-deviation"
+            f" {self.sigma:g}, fades"
+        )
 
 
 class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
-    """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and `mbps` in Mbit/s per line.
+    """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and
+    `mbps` in Mbit/s per line.
 
-    The seed selects one of the matching lines, and the start in it. Times must not decrease. Each rate holds until the next time.
-    An episode plays the whole line, or one day of it, before it repeats.
+    The seed selects one of the matching lines, and the start in it. Times must not decrease. Each
+    rate holds until the next time. An episode plays the whole line, or one day of it, before it
+    repeats.
     """
 
     path: FilePath
-    """Trace file: JSON lines with the lists `t` (s) and `mbps` (Mbit/s); may be gzipped. The path is relative to the scenario file."""
+    """Trace file: JSON lines with the lists `t` (s) and `mbps` (Mbit/s); may be gzipped.
+
+    The path is relative to the scenario file.
+    """
     tech: str = ""
     """Use only lines with this `tech`. Default: all."""
     direction: str = ""
@@ -91,14 +99,19 @@ class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
 
     def describe(self) -> str:
         """The rate in words."""
-        return f"replay of {Path(self.path).name}" + (f" ({self.tech} {self.direction})" if self.tech else "")
+        return f"replay of {Path(self.path).name}" + (
+            f" ({self.tech} {self.direction})" if self.tech else ""
+        )
 
 
 RateConfig = ConstantRate | CellularRate | TraceRate
 
 
 def check_rate(config: RateConfig) -> None:
-    """Raise InvalidConfig if no trace can be drawn. Reads the file of a TraceRate, and caches it."""
+    """Raise InvalidConfig if no trace can be drawn.
+
+    Reads the file of a TraceRate, and caches it.
+    """
     if isinstance(config, TraceRate):
         _read_traces(config.path, config.tech, config.direction)
 
@@ -108,7 +121,9 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
 
     The same arguments give the same trace in all processes.
     """
-    rng = np.random.default_rng([seed & 0xFFFFFFFF, _derive_link_salt(link), _DIRECTION_SALT[direction]])
+    rng = np.random.default_rng(
+        [seed & 0xFFFFFFFF, _derive_link_salt(link), _DIRECTION_SALT[direction]]
+    )
     num = round(TRACE_S / GRID_S)
     match config:
         case ConstantRate():
@@ -121,7 +136,10 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
 
 
 def _derive_link_salt(link: str) -> int:
-    """Derive a link's seed from its name. A tier's first node has `uplink` or `wan`; others have names like `uplink:device-3`."""
+    """Derive a link's seed from its name.
+
+    A tier's first node has `uplink` or `wan`; others have names like `uplink:device-3`.
+    """
     kind, _, owner = link.partition(":")
     return _LINK_SALT[kind] + (zlib.crc32(owner.encode()) << 8 if owner else 0)
 
@@ -131,11 +149,18 @@ def _draw_cellular(config: CellularRate, rng: np.random.Generator, num: int) -> 
     noise = rng.standard_normal(num) * math.sqrt(1 - decay**2)
     log_rate = _sum_with_decay(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
     fading = _mark_fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
-    return config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
+    return (
+        config.median_bytes_per_s
+        * np.exp(config.sigma * log_rate)
+        * np.where(fading, config.fade_factor, 1.0)
+    )
 
 
 def _sum_with_decay(values: np.ndarray, decay: float) -> np.ndarray:
-    """sums[k] = decay * sums[k - 1] + values[k].  Each pass doubles the number of values in a sum (Hillis and Steele, CACM 1986)."""
+    """sums[k] = decay * sums[k - 1] + values[k].
+
+    Each pass doubles the number of values in a sum (Hillis and Steele, CACM 1986).
+    """
     sums = values.copy()
     shift = 1
     while shift < len(sums):
@@ -145,7 +170,10 @@ def _sum_with_decay(values: np.ndarray, decay: float) -> np.ndarray:
 
 
 def _mark_fades(chances: np.ndarray, begin_below: float, end_below: float) -> np.ndarray:
-    """Mark the steps that are in a fade.  A fade begins at a chance below `begin_below`, and ends at one below `end_below`."""
+    """Mark the steps that are in a fade.
+
+    A fade begins at a chance below `begin_below`, and ends at one below `end_below`.
+    """
     changes = np.zeros(len(chances), np.bool_)
     is_fading = False
     for step in np.flatnonzero(chances < max(begin_below, end_below)).tolist():
@@ -179,19 +207,32 @@ class _Trace(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if len(self.t) != len(self.mbps) or len(self.t) < 2:
-            raise ValueError(f"`t` and `mbps` need the same number of values, at least 2; got {len(self.t)} and {len(self.mbps)}")
+            raise ValueError(
+                f"`t` and `mbps` need the same number of values, at least 2; got {len(self.t)} and"
+                f" {len(self.mbps)}"
+            )
+
         for index, (before, after) in enumerate(pairwise(self.t), start=1):
             if before > after:
-                raise ValueError(f"times must not decrease; got t[{index}] = {after} after {before}")
+                raise ValueError(
+                    f"times must not decrease; got t[{index}] = {after} after {before}"
+                )
+
         if self.t[0] == self.t[-1]:
             raise ValueError(f"a trace must last longer than 0 s; all of `t` is {self.t[0]}")
         if min(self.mbps) < 0:
-            raise ValueError(f"rates must be >= 0; got mbps[{self.mbps.index(min(self.mbps))}] = {min(self.mbps)}")
+            raise ValueError(
+                f"rates must be >= 0; got mbps[{self.mbps.index(min(self.mbps))}] ="
+                f" {min(self.mbps)}"
+            )
 
 
 @lru_cache(maxsize=8)
 def _read_traces(path: str, tech: str, direction: str) -> tuple[tuple[np.ndarray, np.ndarray], ...]:
-    """(seconds from the start, bytes per second) for each matching line. Raises InvalidConfig with the line of an error."""
+    """(seconds from the start, bytes per second) for each matching line.
+
+    Raises InvalidConfig with the line of an error.
+    """
     traces = []
     try:
         with (gzip.open if path.endswith(".gz") else open)(path, "rb") as file:
@@ -202,8 +243,11 @@ def _read_traces(path: str, tech: str, direction: str) -> tuple[tuple[np.ndarray
                     traces.append((times_s - times_s[0], np.array(trace.mbps) * 1e6 / 8))
     except (OSError, EOFError, zlib.error) as exc:
         raise InvalidConfig(f"cannot read rate trace {path}: {exc}") from exc
+
     if not traces:
-        raise InvalidConfig(f"rate trace {path}: no line with tech={tech!r} and direction={direction!r}")
+        raise InvalidConfig(
+            f"rate trace {path}: no line with tech={tech!r} and direction={direction!r}"
+        )
     return tuple(traces)
 
 
@@ -216,6 +260,6 @@ def _read_trace(text: bytes, tech: str, direction: str, place: str) -> _Trace | 
         return msgspec.json.decode(text, type=_Trace)
     except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
         raise InvalidConfig(
-            f"{place}: {exc}; expected a JSON object with `t` (s) and `mbps`, lists of numbers without null and NaN:"
-            " leave out the times of a gap, then the rate before it holds"
+            f"{place}: {exc}; expected a JSON object with `t` (s) and `mbps`, lists of numbers"
+            " without null and NaN: leave out the times of a gap, then the rate before it holds"
         ) from exc

@@ -1,8 +1,10 @@
-"""One connection to a device for the requests of many threads.  drlctl/client/submitter.py uses it.
+"""One connection to a device for the requests of many threads. drlctl/client/submitter.py uses it.
 
-`send` puts a request into `_inbox`, and returns a future.  The multiplexer's own thread moves the request on:
+`send` puts a request into `_inbox`, and returns a future. The multiplexer's own thread moves the
+request on:
 
-    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the reply completes the future
+    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the reply completes the
+                future
 
 If the connection breaks, the sent requests go back to `_unsent`, once.
 """
@@ -27,17 +29,30 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Cancel, Outcome, Refused, Submit
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
-from drlctl.runtime.transport.session import LATE_S, RETRY_S, make_connection_error, make_session_ids
+from drlctl.runtime.transport.session import (
+    LATE_S,
+    RETRY_S,
+    make_connection_error,
+    make_session_ids,
+)
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, Waker
 
 log = logging.getLogger(__name__)
 
 MAX_SENDS = 2
-"""A request is sent again if the connection breaks, but only once, because the request may be what ends the device."""
+"""A request is sent again if the connection breaks, but only once, because the request may be what
+ends the device.
+"""
 SILENCE_S = 120.0
-"""If requests have failed for this time without any reply, a new connection replaces this one. A proxy may have dropped it."""
+"""If requests have failed for this time without any reply, a new connection replaces this one.
+
+A proxy may have dropped it.
+"""
 CHECK_EVERY_S = 0.25
-"""Interval between checks for overdue replies, and for a new address of a lost device.  Frequent wake-ups slow a weak device down."""
+"""Interval between checks for overdue replies, and for a new address of a lost device.
+
+Frequent wake-ups slow a weak device down.
+"""
 
 Reply = tuple[Outcome, list[np.ndarray]]
 """The outcome of a request, and the model's outputs."""
@@ -58,16 +73,19 @@ class _OpenRequest:
 
 
 class Multiplexer:
-    """A thread that owns the socket, sends requests, and completes their futures.  Any thread or signal handler may call it.
+    """A thread that owns the socket, sends requests, and completes their futures.
 
-    `find_address` gives the device's address, or raises a DrlctlError.  It is asked again while there is no connection.
-    `keys` is the folder of a keyring.  Raises InvalidConfig for an address that cannot be used.
+    Any thread or signal handler may call it.
+
+    `find_address` gives the device's address, or raises a DrlctlError. It is asked again while
+    there is no connection. `keys` is the folder of a keyring. Raises InvalidConfig for an address
+    that cannot be used.
     """
 
     def __init__(self, find_address: Callable[[], str], keys: str = "") -> None:
         self.is_connected = False
         self.num_breaks = 0
-        """Connections that have ended.  After each, the device may be another process."""
+        """Connections that have ended. After each, the device may be another process."""
         self._find_address = find_address
         self._find_at_s = 0.0
         self._ids = make_session_ids()
@@ -80,36 +98,50 @@ class Multiplexer:
             self._context = stack.enter_context(Context(keys))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
             self._use(self._context.open_dealer(find_address(), is_watched=True))
-            stack.callback(lambda: self._dealer.close())  # noqa: PLW0108  # it may be another one by then
+            # It may be another one by then.
+            stack.callback(lambda: self._dealer.close())  # noqa: PLW0108
             self._resources = stack.pop_all()
+
         self._thread = threading.Thread(target=self._run, name="drlctl client", daemon=True)
         self._thread.start()
 
     def send(self, submit: Submit, payload: Payload, began_at_s: float) -> Future[Reply]:
-        """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
+        """Send a request with a new id, as soon as there is a connection.
 
-        The future ends at most LATE_S + CHECK_EVERY_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
-        the role, and OtherVersion.
+        Its deadline counts from `began_at_s`, by `perf_counter`.
+
+        The future ends at most LATE_S + CHECK_EVERY_S after the timeout. Its errors are PeerLost,
+        NotAllowed if the key lacks the role, and OtherVersion.
         """
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
-        self._inbox.put(_OpenRequest(replace(submit, request_id=next(self._ids)), payload, began_at_s, reply))
+        self._inbox.put(
+            _OpenRequest(replace(submit, request_id=next(self._ids)), payload, began_at_s, reply)
+        )
         self._waker.wake()
-        if self._has_ended:  # tested last, because the thread may just have emptied the inbox for the last time
+        # Tested last, because the thread may just have emptied the inbox for the last time.
+        if self._has_ended:
             _abandon(self._take_new())
         return reply
 
     def cancel(self, reply: Future[Reply]) -> None:
-        """Tell the device that nobody waits for a request, unless it has ended.  Its future ends with PeerLost."""
+        """Tell the device that nobody waits for a request, unless it has ended.
+
+        Its future ends with PeerLost.
+        """
         if not reply.done():
             self._cancelled.append(reply)
             self._waker.wake()
 
     def close(self) -> None:
-        """Close the connection.  Requests that are under way are cancelled, and end with PeerLost.  Safe to call twice."""
+        """Close the connection.
+
+        Requests that are under way are cancelled, and end with PeerLost. Safe to call twice.
+        """
         self._is_closing = True
         self._waker.wake()
-        if threading.current_thread() is not self._thread:  # the garbage collector may call it there
+        # The garbage collector may call it there.
+        if threading.current_thread() is not self._thread:
             self._thread.join(LATE_S)
 
     def _take_new(self) -> list[_OpenRequest]:
@@ -136,26 +168,32 @@ class Multiplexer:
     def _step(self, readable: list[Endpoint]) -> None:
         if self._waker in readable:
             self._waker.clear()
-            cancelled = {self._cancelled.popleft() for _ in range(len(self._cancelled))}  # first, so that none stays in the inbox
+            # First, so that none stays in the inbox.
+            cancelled = {self._cancelled.popleft() for _ in range(len(self._cancelled))}
             self._unsent.extend(self._take_new())
             if cancelled:
                 self._withdraw(cancelled)
+
         while self._dealer.monitor in readable and self._dealer.monitor.wait(0.0):
             change = self._dealer.read_change()
             if change == "opened":
                 self.is_connected = True
             elif change == "closed":
                 self._on_break()
+
         self._receive()
         now_s = time.perf_counter()
         if not self.is_connected:
             self._follow_address(now_s)
+
         self._send_all(now_s)
         self._give_up(now_s)
 
     def _withdraw(self, cancelled: set[Future[Reply]]) -> None:
         self._unsent = deque(request for request in self._unsent if request.reply not in cancelled)
-        for request_id in [request_id for request_id, request in self._sent.items() if request.reply in cancelled]:
+        for request_id in [
+            request_id for request_id, request in self._sent.items() if request.reply in cancelled
+        ]:
             del self._sent[request_id]
             self._dealer.send(to_frames(Cancel(request_id=request_id)))
         for reply in cancelled:
@@ -168,22 +206,33 @@ class Multiplexer:
                 message, tensors = from_frames(frames)
             except OtherVersion as exc:  # it does not tell which request it is about
                 while self._sent:
-                    self._sent.popitem()[1].reply.set_exception(exc.name_peer(split_address(self._dealer.address)[0]))
+                    self._sent.popitem()[1].reply.set_exception(
+                        exc.name_peer(split_address(self._dealer.address)[0])
+                    )
                 continue
             except MalformedMessage as exc:
                 log.warning("%s sent a message that cannot be read: %s", self._dealer.address, exc)
                 continue
-            if not isinstance(message, Outcome | Refused) or (request := self._sent.pop(message.request_id, None)) is None:
+
+            if (
+                not isinstance(message, Outcome | Refused)
+                or (request := self._sent.pop(message.request_id, None)) is None
+            ):
                 continue
             if isinstance(message, Refused):
-                request.reply.set_exception(NotAllowed(f"{self._dealer.address}: {message.message}"))
+                request.reply.set_exception(
+                    NotAllowed(f"{self._dealer.address}: {message.message}")
+                )
             else:
                 request.reply.set_result((message, tensors))
 
     def _send_all(self, now_s: float) -> None:
         while self._unsent and self.is_connected:
             request = self._unsent[0]
-            frames = seal(replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)), request.payload)
+            frames = seal(
+                replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)),
+                request.payload,
+            )
             if not self._dealer.send(frames):
                 return
             request.num_sends += 1
@@ -194,24 +243,43 @@ class Multiplexer:
         if self.is_connected:
             self.is_connected = False
             self.num_breaks += 1
+
         while self._sent:
             _, request = self._sent.popitem()
             if request.num_sends < MAX_SENDS:
                 self._unsent.appendleft(request)
             else:
-                request.reply.set_exception(PeerLost(f"the connection to {self._dealer.address} broke twice during the request"))
+                request.reply.set_exception(
+                    PeerLost(
+                        f"the connection to {self._dealer.address} broke twice during the request"
+                    )
+                )
 
     def _give_up(self, now_s: float) -> None:
-        """End the requests that could not be sent before their timeouts, and those that the device has not ended."""
+        """End the requests that could not be sent before their timeouts, and those that the device
+        has not ended.
+        """
         address = self._dealer.address
         for request in self._unsent:
             if now_s > request.expires_at_s:
-                request.reply.set_exception(make_connection_error(address, request.submit.timeout_s))
+                request.reply.set_exception(
+                    make_connection_error(address, request.submit.timeout_s)
+                )
+
         self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
-        for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
+        for request in [
+            request
+            for request in self._sent.values()
+            if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S
+        ]:
             del self._sent[request.submit.request_id]
-            self._dealer.look(SILENCE_S, now_s)  # replaces a connection that has been silent for so long
-            request.reply.set_exception(PeerLost(f"{address} did not respond within {request.submit.timeout_s + LATE_S:g} s"))
+            # Replaces a connection that has been silent for so long.
+            self._dealer.look(SILENCE_S, now_s)
+            request.reply.set_exception(
+                PeerLost(
+                    f"{address} did not respond within {request.submit.timeout_s + LATE_S:g} s"
+                )
+            )
 
     def _follow_address(self, now_s: float) -> None:
         if now_s < self._find_at_s:
@@ -225,6 +293,7 @@ class Multiplexer:
         except (DrlctlError, OSError) as exc:
             log.debug("no new address of the device: %s", exc)
             return
+
         self._dealer.close()
         self._use(dealer)
 

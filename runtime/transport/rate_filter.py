@@ -1,9 +1,12 @@
-"""Estimates the rate of a link from many acknowledgements, with a Kalman filter on the time per byte.
+"""Estimates the rate of a link from many acknowledgements, with a Kalman filter on the time per
+byte.
 
-A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings. The jitter of these pings is the noise
-of that sample. So a sample of a slow link counts almost fully, and the samples of a fast link are averaged.
-runtime/core/peers/link_estimate.py calls `add_ping` and `add_sample`, and reads the estimate from `RateFilter.s_per_byte`.
-Source: the arrival-time filter of Google Congestion Control; Carlucci et al., MMSys 2016, section 3.
+A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings.
+The jitter of these pings is the noise of that sample. So a sample of a slow link counts almost
+fully, and the samples of a fast link are averaged. runtime/core/peers/link_estimate.py calls
+`add_ping` and `add_sample`, and reads the estimate from `RateFilter.s_per_byte`.
+Source: the arrival-time filter of Google Congestion Control; Carlucci et al., MMSys 2016, section
+3.
 
 The compiled simulator compiles this module.
 """
@@ -16,12 +19,20 @@ from dataclasses import dataclass
 CHANGE_IN_A_SECOND = 0.2
 """Assumed standard deviation of the rate's relative change within a second."""
 OUTLIER_DEVIATIONS = 4.0
-"""A sample that is so many standard deviations off is no noise. The rate has changed, or a packet was lost."""
+"""A sample that is so many standard deviations off is no noise.
+
+The rate has changed, or a packet was lost.
+"""
 RETRANSMISSION_S = 0.25
-"""Longest delay by one lost packet, beside two round trips. Linux repeats a packet after at least 0.2 s."""
+"""Longest delay by one lost packet, beside two round trips.
+
+Linux repeats a packet after at least 0.2 s.
+"""
 PING_SMOOTHING = 1 / 16
 DRAINED_S = 0.02
-"""If twice a ping's round trip is this much below the mean, a buffer has drained, and the mean is reset."""
+"""If twice a ping's round trip is this much below the mean, a buffer has drained, and the mean is
+reset.
+"""
 SHORTEST_S = 1e-5
 """Shorter times are clock noise."""
 
@@ -36,7 +47,9 @@ class RateFilter:
     """Variance of the estimate, relative to the estimate's square."""
     sampled_at_s: float = 0.0
     doubted_bytes: float = 0.0
-    """Size of a payload that was much slower than expected, and that no other has confirmed or refuted yet; else 0."""
+    """Size of a payload that was much slower than expected, and that no other has confirmed or
+    refuted yet; else 0.
+    """
     round_trip_s: float = 0.0
     """Mean round trip of the pings that did not wait behind a payload."""
     deviation_s: float = 0.0
@@ -45,21 +58,29 @@ class RateFilter:
 
 
 def add_ping(rate: RateFilter, round_trip_s: float) -> None:
-    """Add the round trip of a ping that had the link to itself. A high outlier is clipped, because it may be due to a lost packet."""
+    """Add the round trip of a ping that had the link to itself.
+
+    A high outlier is clipped, because it may be due to a lost packet.
+    """
     if 2 * round_trip_s + DRAINED_S < rate.round_trip_s:
         rate.num_pings = 0
         rate.deviation_s = 0.0
+
     rate.num_pings += 1
     weight = max(1 / rate.num_pings, PING_SMOOTHING)
     error_s = round_trip_s - rate.round_trip_s
     if rate.num_pings > 1:
-        error_s = min(error_s, max(OUTLIER_DEVIATIONS * estimate_noise_s(rate), rate.round_trip_s / 2))
+        error_s = min(
+            error_s, max(OUTLIER_DEVIATIONS * estimate_noise_s(rate), rate.round_trip_s / 2)
+        )
         rate.deviation_s += weight * (abs(error_s) - rate.deviation_s)
     rate.round_trip_s += weight * error_s
 
 
 def estimate_noise_s(rate: RateFilter) -> float:
-    """The standard deviation of a round trip, which for a normal distribution is 1.25 mean deviations."""
+    """The standard deviation of a round trip, which for a normal distribution is 1.25 mean
+    deviations.
+    """
     return max(1.25 * rate.deviation_s, SHORTEST_S)
 
 
@@ -67,10 +88,14 @@ def add_sample(rate: RateFilter, num_bytes: float, sending_s: float, at_s: float
     """Add the sending time of a payload. Jitter can make it negative. There are three cases:
 
     1. The sample is within the expected noise. The filter averages it in.
-    2. It is too slow, but one lost packet could explain that. The filter doubts it, and waits for another sample.
-    3. It is the first sample, an outlier that no lost packet explains, or an outlier during a doubt. The estimate restarts from it.
+    2. It is too slow, but one lost packet could explain that. The filter doubts it, and waits for
+       another sample.
+    3. It is the first sample, an outlier that no lost packet explains, or an outlier during a
+       doubt. The estimate restarts from it.
     """
-    rate.variance = min(rate.variance + CHANGE_IN_A_SECOND**2 * max(0.0, at_s - rate.sampled_at_s), 1.0)
+    rate.variance = min(
+        rate.variance + CHANGE_IN_A_SECOND**2 * max(0.0, at_s - rate.sampled_at_s), 1.0
+    )
     rate.sampled_at_s = at_s
     jitter_s = estimate_noise_s(rate)
     expected_s = rate.s_per_byte * num_bytes
@@ -79,12 +104,18 @@ def add_sample(rate: RateFilter, num_bytes: float, sending_s: float, at_s: float
     total_variance = own_variance + jitter_s**2
     if expected_s and abs(error_s) <= OUTLIER_DEVIATIONS * math.sqrt(total_variance):
         gain = own_variance / total_variance
-        least_s = min(expected_s / 2, jitter_s)  # a sample cannot tell shorter times apart, so they need several
+        # A sample cannot tell shorter times apart, so they need several.
+        least_s = min(expected_s / 2, jitter_s)
         rate.s_per_byte = max(expected_s + gain * error_s, least_s, SHORTEST_S) / num_bytes
         rate.variance *= 1 - gain
-        if 2 * num_bytes >= rate.doubted_bytes:  # a smaller payload refutes nothing, because TCP sends its first packets at once
+        # A smaller payload refutes nothing, because TCP sends its first packets at once.
+        if 2 * num_bytes >= rate.doubted_bytes:
             rate.doubted_bytes = 0.0
-    elif expected_s and not rate.doubted_bytes and 0 < error_s < RETRANSMISSION_S + 2 * rate.round_trip_s:
+    elif (
+        expected_s
+        and not rate.doubted_bytes
+        and 0 < error_s < RETRANSMISSION_S + 2 * rate.round_trip_s
+    ):
         rate.doubted_bytes = num_bytes
     else:
         sending_s = max(sending_s, jitter_s / 2, SHORTEST_S)

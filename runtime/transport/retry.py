@@ -6,10 +6,13 @@ import math
 
 
 class RetransmissionTimer:
-    """The timer for one peer. Each copy of a message doubles the wait, so that copies do not fill a slow link.
+    """The timer for one peer.
 
-    A reply sets the wait to `least_s` plus its round-trip time. If copies were sent, it is unknown which one was answered. The time
-    since the first is then an upper bound. Times are those of the caller's clock.
+    Each copy of a message doubles the wait, so that copies do not fill a slow link.
+
+    A reply sets the wait to `least_s` plus its round-trip time. If copies were sent, it is unknown
+    which one was answered. The time since the first is then an upper bound. Times are those of the
+    caller's clock.
     Source: RFC 6298, 2011, sections 2 and 5, with a constant instead of the variance.
     """
 
@@ -33,5 +36,8 @@ class RetransmissionTimer:
         self.wait_s *= 2
 
     def record_response(self, at_s: float, dwell_s: float = 0.0) -> None:
-        """Set the wait from a reply's round trip. `dwell_s` is the peer's own processing time, which is subtracted."""
+        """Set the wait from a reply's round trip.
+
+        `dwell_s` is the peer's own processing time, which is subtracted.
+        """
         self.wait_s = self._least_s + max(0.0, at_s - self._first_at_s - dwell_s)

@@ -1,4 +1,5 @@
-"""A blocking connection to a node or a controller: it sends one request or query, and waits for the reply.
+"""A blocking connection to a node or a controller: it sends one request or query, and waits for the
+reply.
 
 multiplexer.py is the connection for the simultaneous requests of many threads.
 """
@@ -41,19 +42,29 @@ LATE_S = 1.0
 """A device that has not ended a request so long after its deadline counts as lost."""
 
 SESSION_ID_BITS = 48
-"""Highest bit of the request ids of sessions. Ids of episodes (envs/live/system.py) never have it."""
+"""Highest bit of the request ids of sessions.
+
+Ids of episodes (envs/live/system.py) never have it.
+"""
 
 
 def make_session_ids() -> itertools.count[int]:
-    """Request ids that other sessions do not use, except with a probability of 2^-27, because nodes identify requests by them.
+    """Request ids that other sessions do not use, except with a probability of 2^-27, because nodes
+    identify requests by them.
 
     The low bits count from 0 as in episodes, because the jitter of emulated links depends on them.
     """
-    return itertools.count(1 << SESSION_ID_BITS | secrets.randbits(SESSION_ID_BITS - 1 - REQUEST_ID_BITS) << REQUEST_ID_BITS)
+    return itertools.count(
+        1 << SESSION_ID_BITS
+        | secrets.randbits(SESSION_ID_BITS - 1 - REQUEST_ID_BITS) << REQUEST_ID_BITS
+    )
 
 
 def make_connection_error(address: str, waited_s: float) -> PeerLost:
-    """Make the error for a node that was not reached.  It also hints at the key, because a node refuses a key without giving a reason."""
+    """Make the error for a node that was not reached.
+
+    It also hints at the key, because a node refuses a key without giving a reason.
+    """
     has_key = bool(split_address(address)[1])
     if has_key:
         hint = ", and are you a member of its site?"
@@ -103,19 +114,42 @@ class Session:
         except OtherVersion as exc:
             raise exc.name_peer(split_address(self.address)[0]) from None
 
-    def infer(self, model: str, image: np.ndarray, deadline_s: float, decision: Decision | None = None, **fields: Any) -> Outcome:
+    def infer(
+        self,
+        model: str,
+        image: np.ndarray,
+        deadline_s: float,
+        decision: Decision | None = None,
+        **fields: Any,
+    ) -> Outcome:
         """Like `infer_tensors`, for a model with one input, and without its outputs."""
-        return self.infer_tensors(model, [image], deadline_s, decision, with_output=False, **fields)[0]
+        return self.infer_tensors(
+            model, [image], deadline_s, decision, with_output=False, **fields
+        )[0]
 
     def infer_tensors(
-        self, model: str, tensors: Sequence[np.ndarray], deadline_s: float, decision: Decision | None = None, **fields: Any
+        self,
+        model: str,
+        tensors: Sequence[np.ndarray],
+        deadline_s: float,
+        decision: Decision | None = None,
+        **fields: Any,
     ) -> tuple[Outcome, list[np.ndarray]]:
-        """Send one request with these further `fields` of Submit, and wait for its outcome and outputs. Tensors have the manifest's order.
+        """Send one request with these further `fields` of Submit, and wait for its outcome and
+        outputs.
+
+        Tensors have the manifest's order.
 
         Raises PeerLost if the device does not answer within the deadline and one more second.
         """
         fields.setdefault("with_output", True)
-        submit = Submit(request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, **fields)
+        submit = Submit(
+            request_id=next(self._ids),
+            model=model,
+            deadline_s=deadline_s,
+            decision=decision,
+            **fields,
+        )
         return self.ask(submit, Outcome, deadline_s + LATE_S, *tensors)
 
     def status(self, timeout_s: float = CONNECT_S) -> StatusReport:
@@ -123,7 +157,10 @@ class Session:
         return self.ask(StatusQuery(request_id=next(self._ids)), StatusReport, timeout_s)[0]
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
-        """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for a reply of another kind."""
+        """Ask an edge what it serves.
+
+        Raises PeerLost, NotAllowed, and MalformedMessage for a reply of another kind.
+        """
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
     def ask(
@@ -140,14 +177,22 @@ class Session:
         self.send(query, *sent, timeout_s=timeout_s)
         reply, tensors = self._answer_with_tensors(query.request_id, timeout_s)
         if not isinstance(reply, kind):
-            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(reply).__name__}; check the address")
+            raise MalformedMessage(
+                f"expected {kind.__name__} from {self.address}, got {type(reply).__name__}; check"
+                " the address"
+            )
         return reply, tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
-        """Wait for the reply with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
+        """Wait for the reply with this request id, and ignore others.
+
+        Raises PeerLost, and NotAllowed if the key lacks the role.
+        """
         return self._answer_with_tensors(request_id, timeout_s)[0]
 
-    def _answer_with_tensors(self, request_id: int, timeout_s: float) -> tuple[Message, list[np.ndarray]]:
+    def _answer_with_tensors(
+        self, request_id: int, timeout_s: float
+    ) -> tuple[Message, list[np.ndarray]]:
         until_s = time.perf_counter() + timeout_s
         while (rest_s := until_s - time.perf_counter()) > 0:
             received = self.receive(rest_s)

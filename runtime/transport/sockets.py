@@ -1,15 +1,20 @@
 """ZeroMQ sockets. Only this module and authentication.py import zmq.
 
     Context   opens the sockets of a process
-    Router    listens, and serves many peers. A thread of its own limits what they make the process hold (guard.py)
-    Dealer    connects to one router. A watched dealer has a Monitor, which reports when its connection opens and closes
-    Poller    waits until sockets, monitors, a Waker or a Descriptor are readable, or lets an event loop wait for them
+    Router    listens, and serves many peers. A thread of its own limits what they make the process
+              hold (guard.py)
+    Dealer    connects to one router. A watched dealer has a Monitor, which reports when its
+              connection opens and closes
+    Poller    waits until sockets, monitors, a Waker or a Descriptor are readable, or lets an event
+              loop wait for them
 
-A message is a list of frames (frames.py). On the wire, a large frame is divided into parts of PART_BYTES.
+A message is a list of frames (frames.py). On the wire, a large frame is divided into parts of
+PART_BYTES.
 
-The sockets have safe options instead of libzmq's defaults: messages without a route are refused instead of dropped, queues and frames
-are bounded, handshakes and lingering have time limits, nothing is queued for a peer that is not connected, and connections that a
-router or firewall has dropped are replaced.
+The sockets have safe options instead of libzmq's defaults: messages without a route are refused
+instead of dropped, queues and frames are bounded, handshakes and lingering have time limits,
+nothing is queued for a peer that is not connected, and connections that a router or firewall has
+dropped are replaced.
 """
 
 from __future__ import annotations
@@ -42,7 +47,13 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import MAX_FRAMES
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
-from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
+from drlctl.runtime.transport.tcp import (
+    PACKET_HEADER_BYTES,
+    ConnectionProgress,
+    abort,
+    limit_unacknowledged,
+    traffic,
+)
 from drlctl.runtime.transport.tcp_model import estimate_traffic
 
 if TYPE_CHECKING:
@@ -50,50 +61,93 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 traffic_bytes = defaultdict[str, float](float)
-"""Address -> bytes that all dealers of this process have exchanged with it. An estimate until `Dealer.look` reads the kernel's count."""
+"""Address -> bytes that all dealers of this process have exchanged with it.
+
+An estimate until `Dealer.look` reads the kernel's count.
+"""
 
 HIGH_WATER_MESSAGES = 1000
 """Messages queued per peer and direction before a send is refused."""
 BACKLOG = 4096
-"""Connections that wait to be accepted. After a restart, all peers connect at once. The system may allow fewer."""
+"""Connections that wait to be accepted.
+
+After a restart, all peers connect at once. The system may allow fewer.
+"""
 MAX_PORT = 65535
 HANDSHAKE_MS = 20_000
-"""A handshake with keys takes three round trips. One takes 0.6 s by satellite, and 4 s behind the full buffer of a modem."""
+"""A handshake with keys takes three round trips.
+
+One takes 0.6 s by satellite, and 4 s behind the full buffer of a modem.
+"""
 LINGER_MS = 200
 RECONNECT_MS = 20
 RECONNECT_MAX_MS = 250
 CONNECT_TIMEOUT_MS = 5000
-"""Time after which another attempt to connect starts. The system repeats the first packet after 1 s, and then ever more rarely."""
+"""Time after which another attempt to connect starts.
+
+The system repeats the first packet after 1 s, and then ever more rarely.
+"""
 NETWORK_CHECK_S = 2.0
 """Interval between checks of this host's routes, while a watched socket has no connection."""
 UNACKNOWLEDGED_MS = 30_000
-"""Time after which a connection ends if the other host's system acknowledges nothing. A watched one gets a shorter time (tcp.py)."""
+"""Time after which a connection ends if the other host's system acknowledges nothing.
+
+A watched one gets a shorter time (tcp.py).
+"""
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
-"""Time between libzmq's heartbeats, and the time without a reply after which the connection is closed. A dealer then reconnects.
+"""Time between libzmq's heartbeats, and the time without a reply after which the connection is
+closed.
 
-Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers one on a broken connection whose queue
-is full (its issue 4364). Other dealers notice silence with `Dealer.look`."""
+A dealer then reconnects.
+
+Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers
+one on a broken connection whose queue is full (its issue 4364). Other dealers notice silence with
+`Dealer.look`.
+"""
 KEEPALIVE_S = 75
-"""Silence after which the system probes a connection, and closes it if the other host is gone. An idle device reports more often."""
-PART_BYTES = 1024 * 1024
-"""Frames of this size or more are sent in parts of this size. A shorter part, possibly empty, ends the frame."""
-CURVE_BYTES = 33
-"""Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them. Source: RFC 26 of ZeroMQ, MESSAGE."""
-OVERHEAD_BYTES = CURVE_BYTES + 9
-"""Most bytes that a part adds on the wire, with its flags and its length. Source: RFC 23 of ZeroMQ."""
-MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
-"""Limit on the parts of a message, above what the largest valid one has. Further parts are discarded, at a microsecond each."""
-COPY_BELOW_BYTES = 65536
-"""Smaller frames are copied, which is faster. Larger ones are sent without a copy, and their buffers must not change."""
-ZERO_COPY_RECV = 10
-"""libzmq's option ZMQ_ZERO_COPY_RECV, which pyzmq does not name. If it is on, a part of a few bytes can hold a buffer of 8 kB.
+"""Silence after which the system probes a connection, and closes it if the other host is gone.
 
-Larger parts than that buffer are received in the same way without it."""
+An idle device reports more often.
+"""
+PART_BYTES = 1024 * 1024
+"""Frames of this size or more are sent in parts of this size.
+
+A shorter part, possibly empty, ends the frame.
+"""
+CURVE_BYTES = 33
+"""Bytes that encryption adds to each part. libzmq's limit for the size of a part includes them.
+
+Source: RFC 26 of ZeroMQ, MESSAGE.
+"""
+OVERHEAD_BYTES = CURVE_BYTES + 9
+"""Most bytes that a part adds on the wire, with its flags and its length.
+
+Source: RFC 23 of ZeroMQ.
+"""
+MAX_PARTS = 2 * MAX_FRAMES + MAX_TENSOR_BYTES // PART_BYTES
+"""Limit on the parts of a message, above what the largest valid one has.
+
+Further parts are discarded, at a microsecond each.
+"""
+COPY_BELOW_BYTES = 65536
+"""Smaller frames are copied, which is faster.
+
+Larger ones are sent without a copy, and their buffers must not change.
+"""
+ZERO_COPY_RECV = 10
+"""libzmq's option ZMQ_ZERO_COPY_RECV, which pyzmq does not name.
+
+If it is on, a part of a few bytes can hold a buffer of 8 kB.
+
+Larger parts than that buffer are received in the same way without it.
+"""
 
 Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-"""As integers, because pyzmq's multipart functions combine enumeration members for every frame, which takes longer than sending it."""
+"""As integers, because pyzmq's multipart functions combine enumeration members for every frame,
+which takes longer than sending it.
+"""
 _send_part: Callable[..., object] = zmq.backend.Socket.send
 """The compiled method, without the Python wrapper that only draft socket types need."""
 
@@ -105,13 +159,17 @@ def check_listen(address: str, keys: str = "") -> None:
     """
     _check_port(address)
     if not keys and not is_local(address):
-        raise InvalidConfig(f"other hosts can reach {address}, so connections need keys: listen on 127.0.0.1, or use `drlctl join`")
+        raise InvalidConfig(
+            f"other hosts can reach {address}, so connections need keys: listen on 127.0.0.1, or"
+            " use `drlctl join`"
+        )
 
 
 def is_local(address: str) -> bool:
     """Whether an address stays on this host: ipc:// and inproc://, 127.0.0.0/8, ::1 and localhost.
 
-    Interface names and `*` count as reachable by others. An invalid address counts as local, because it reaches nobody.
+    Interface names and `*` count as reachable by others. An invalid address counts as local,
+    because it reaches nobody.
     """
     scheme, separator, _ = address.partition("://")
     if not separator or scheme in {"ipc", "inproc"}:
@@ -143,7 +201,9 @@ def format_tcp_address(host: str, port: int, key: str = "") -> str:
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether an address means all interfaces of the host that listens, so that others cannot connect to it."""
+    """Whether an address means all interfaces of the host that listens, so that others cannot
+    connect to it.
+    """
     return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
 
@@ -152,7 +212,9 @@ def from_this_host(address: str) -> str:
     if not address.startswith("tcp://") or not is_wildcard(address):
         return address
     place, key = split_address(address)
-    loopback = f"tcp://{'[::1]' if ':' in parse_host(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
+    loopback = (
+        f"tcp://{'[::1]' if ':' in parse_host(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
+    )
     if key:
         return insert_key(loopback, key)
     return loopback
@@ -165,7 +227,9 @@ def _check_port(address: str) -> None:
 
 
 _numbers = itertools.count()
-"""Numbers for monitor names. pyzmq's default names come from the sockets, and libzmq frees a name only some time after a close."""
+"""Numbers for monitor names. pyzmq's default names come from the sockets, and libzmq frees a name
+only some time after a close.
+"""
 
 
 class Endpoint(Protocol):
@@ -179,7 +243,8 @@ class Endpoint(Protocol):
 class Context:
     """The ZeroMQ context of a process, with one I/O thread for all sockets.
 
-    `keys`: folder of a keyring. If given, a router accepts only connections with keys that are allowed there.
+    `keys`: folder of a keyring. If given, a router accepts only connections with keys that are
+    allowed there.
     """
 
     def __init__(self, keys: str = "") -> None:
@@ -196,12 +261,16 @@ class Context:
     ) -> Router:
         """A bound socket that serves many peers.
 
-        `max_part_bytes`: more for other programs, which do not send frames in parts. `max_unread`: messages of a peer that it holds.
-        `stranger_bytes`: the budget of all peers that are not yet trusted (guard.py). The first message of a peer must fit into it.
+        `max_part_bytes`: more for other programs, which do not send frames in parts. `max_unread`:
+        messages of a peer that it holds.
+        `stranger_bytes`: the budget of all peers that are not yet trusted (guard.py). The first
+        message of a peer must fit into it.
         """
         if self.keyring is None:
             check_listen(address)
-        return Router(self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes)
+        return Router(
+            self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes
+        )
 
     def open_dealer(
         self,
@@ -214,15 +283,19 @@ class Context:
     ) -> Dealer:
         """A socket connected to one router. `is_watched`: with a monitor of its connection.
 
-        For `tcp://KEY@HOST:PORT`, the router must hold that key. This process then uses its own key, by default from `get_keys_dir()`.
-        `own` replaces that key, and then no keyring is needed. `has_heartbeats`: see HEARTBEAT_MS.
-        `counts_attempts`: failed connections count as traffic. Read the monitor all the time then, because a full one blocks libzmq.
-        Raises InvalidConfig for an invalid address, if there is no key, and for another host without a key.
+        For `tcp://KEY@HOST:PORT`, the router must hold that key. This process then uses its own
+        key, by default from `get_keys_dir()`. `own` replaces that key, and then no keyring is
+        needed. `has_heartbeats`: see HEARTBEAT_MS.
+        `counts_attempts`: failed connections count as traffic. Read the monitor all the time then,
+        because a full one blocks libzmq.
+        Raises InvalidConfig for an invalid address, if there is no key, and for another host
+        without a key.
         """
         key = split_address(address)[1]
         if not (key or is_local(address)):
             raise InvalidConfig(
-                f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as the node there prints it when it starts"
+                f"{address} is on another host, so its key is needed: give tcp://KEY@HOST:PORT, as"
+                " the node there prints it when it starts"
             )
         if key and own is None:
             own = (self.keyring or Keyring(get_keys_dir())).own
@@ -240,7 +313,10 @@ class Context:
 
 
 class Router:
-    """A socket that serves peers, identified by opaque ids. Raises InvalidConfig for an invalid address, or one in use."""
+    """A socket that serves peers, identified by opaque ids.
+
+    Raises InvalidConfig for an invalid address, or one in use.
+    """
 
     def __init__(
         self,
@@ -258,8 +334,10 @@ class Router:
         """The sender of the last message that `recv` returned; None without keys."""
         self._last_part: zmq.Frame | None = None
         if keyring is not None:
-            # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not guess one to which answers still go.
+            # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not
+            # guess one to which answers still go.
             ctypes.CDLL(None).srand(secrets.randbits(31))
+
         with _reserve(address), contextlib.ExitStack() as undo:
             self.handle = self._socket = _open_socket(context, zmq.ROUTER)
             undo.callback(self._socket.close, linger=0)
@@ -269,24 +347,36 @@ class Router:
             self._socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes + CURVE_BYTES)
             self._socket.setsockopt(zmq.IPV6, ":" in parse_host(address))
             if keyring is not None:
-                self.gatekeeper = undo.enter_context(contextlib.closing(Gatekeeper(context, self._socket, keyring)))
-            monitor = undo.enter_context(contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED)))
+                self.gatekeeper = undo.enter_context(
+                    contextlib.closing(Gatekeeper(context, self._socket, keyring))
+                )
+
+            monitor = undo.enter_context(
+                contextlib.closing(Monitor(self._socket, zmq.EVENT_ACCEPTED))
+            )
             _attach(self._socket, "bind", address)
             undo.pop_all()
+
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
         self.guard = ConnectionGuard(parse_port(bound), keyring, stranger_bytes)
-        self._watcher = threading.Thread(target=_watch, args=(monitor, self.guard), name="connections", daemon=True)
+        self._watcher = threading.Thread(
+            target=_watch, args=(monitor, self.guard), name="connections", daemon=True
+        )
         self._watcher.start()
         self.address = insert_key(bound, keyring.own.public) if keyring is not None else bound
         """The address to which clients connect, including the router's key if it has one."""
 
     def recv(self) -> tuple[bytes, list[Frame]] | None:
-        """The next (peer, frames); None if no message waits. Messages with a revoked key are dropped."""
+        """The next (peer, frames); None if no message waits.
+
+        Messages with a revoked key are dropped.
+        """
         while True:
             try:
                 sender = self._socket.recv(_NOW, copy=False)
             except zmq.Again:
                 return None
+
             peer = sender.bytes
             frames = _recv(self._socket) or []
             key = read_key(sender) if self._keyring else b""
@@ -297,11 +387,14 @@ class Router:
                 size = sum(map(len, frames))
                 account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
             if not frames:
-                log.warning("closed a connection that sent a message of more than %d parts", MAX_PARTS)
+                log.warning(
+                    "closed a connection that sent a message of more than %d parts", MAX_PARTS
+                )
                 self.guard.cut_off(peer)
                 continue
             if self._keyring is None:
                 return peer, frames
+
             self.sender = self._keyring.find_holder(key)
             self._last_part = sender
             if self.sender is not None:
@@ -316,9 +409,14 @@ class Router:
 
     @property
     def sender_host(self) -> str:
-        """The IP address from which the last message with a key came; empty for the loopback interface, and if it is unknown."""
+        """The IP address from which the last message with a key came.
+
+        The result is empty for the loopback interface, and if it is unknown.
+        """
         try:
-            address = ipaddress.ip_address(str(self._last_part.get("Peer-Address")) if self._last_part is not None else "")
+            address = ipaddress.ip_address(
+                str(self._last_part.get("Peer-Address")) if self._last_part is not None else ""
+            )
         except (zmq.ZMQError, ValueError):
             return ""
         address = getattr(address, "ipv4_mapped", None) or address
@@ -357,11 +455,20 @@ class Dealer:
             self._socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
         is_ipv6 = place.startswith("tcp://") and needs_ipv6(parse_host(place))
         self._socket.setsockopt(zmq.IPV6, is_ipv6)
-        self._check_at_s = 0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
-        """When to check next whether this host has only IPv6; infinite if the address needs no such check."""
+        self._check_at_s = (
+            0.0 if place.startswith("tcp://") and not is_ipv6 and not is_local(place) else math.inf
+        )
+        """When to check next whether this host has only IPv6.
+
+        It is infinite if the address needs no such check.
+        """
         if own is not None:
             use_keys(self._socket, own, server_key)
-        self.monitor = Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts) if is_watched else None
+        self.monitor = (
+            Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts)
+            if is_watched
+            else None
+        )
         """The monitor of a watched socket's connection, or None. It is closed with the socket."""
         try:
             _attach(self._socket, "connect", place)
@@ -376,7 +483,8 @@ class Dealer:
         self._counted_bytes = 0.0
         """Bytes of the current connection that have been added to `traffic_bytes`."""
         self.num_refusals = 0
-        """Number of consecutive connections of a watched socket that ended during their handshake."""
+        """Number of consecutive connections of a watched socket that ended during their handshake.
+        """
 
     @property
     def endpoints(self) -> list[Endpoint]:
@@ -391,7 +499,11 @@ class Dealer:
         return bool(self._socket.poll(0, zmq.POLLOUT))
 
     def recv(self) -> list[Frame] | None:
-        """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
+        """The frames of the next message.
+
+        The result is None if no message waits, or if the socket was closed while a Poller waited
+        for it.
+        """
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
             size = sum(map(len, frames))
@@ -432,30 +544,42 @@ class Dealer:
         return change
 
     def look(self, silence_s: float, at_s: float) -> bool:
-        """Whether the watched connection has moved since the last call, as in `ConnectionProgress.look`. Call it often.
+        """Whether the watched connection has moved since the last call, as in
+        `ConnectionProgress.look`.
 
-        It fits the connection's time limits to its round trips. If a message has had no reply for `silence_s`, a new connection
-        replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
+        Call it often.
+
+        It fits the connection's time limits to its round trips. If a message has had no reply for
+        `silence_s`, a new connection replaces this one, because a proxy or tunnel may acknowledge
+        data and not deliver them.
         """
         if self.monitor is None:
             return False
         if self.monitor.fd < 0:
             self._check_ip_version(at_s)
             return False
+
         now = traffic(self.monitor.fd)
         if now.sent_bytes and not now.unsent_bytes:  # else libzmq may hold more
-            self._count(now.total_bytes - self._counted_bytes)  # the kernel's count replaces the estimates
+            # The kernel's count replaces the estimates.
+            self._count(now.total_bytes - self._counted_bytes)
+
         is_moving = self._progress.look(now, at_s)
         limit_s = self._progress.find_unacknowledged_s(at_s)
         if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
             limit_unacknowledged(self.monitor.fd, limit_s)
             self._unacknowledged_s = limit_s
-        if self._progress.is_silent(silence_s, at_s) and not self.monitor.wait(0.0):  # else the descriptor may be another's by now
+
+        # Else the descriptor may be another's by now.
+        if self._progress.is_silent(silence_s, at_s) and not self.monitor.wait(0.0):
             abort(self.monitor.fd)
         return is_moving
 
     def _check_ip_version(self, at_s: float) -> None:
-        """Change to IPv6 if the network has come up with nothing else. That also reaches a host that has only an IPv4 address."""
+        """Change to IPv6 if the network has come up with nothing else.
+
+        That also reaches a host that has only an IPv4 address.
+        """
         if at_s >= self._check_at_s:
             self._check_at_s = at_s + NETWORK_CHECK_S
             if has_only_ipv6():
@@ -476,7 +600,9 @@ class Dealer:
 class Monitor:
     """The connections that a socket opens and closes."""
 
-    def __init__(self, watched: zmq.Socket[bytes], opened: int, with_attempts: bool = False) -> None:
+    def __init__(
+        self, watched: zmq.Socket[bytes], opened: int, with_attempts: bool = False
+    ) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
         events = (
             opened
@@ -485,7 +611,9 @@ class Monitor:
             | zmq.EVENT_DISCONNECTED
             | zmq.EVENT_MONITOR_STOPPED
         )
-        self.handle = self._socket = watched.get_monitor_socket(events, f"inproc://monitor-{next(_numbers)}")
+        self.handle = self._socket = watched.get_monitor_socket(
+            events, f"inproc://monitor-{next(_numbers)}"
+        )
         self._opened = opened
         self.fd = -1
         """File descriptor of a dealer's connection; -1 for none."""
@@ -501,6 +629,7 @@ class Monitor:
         value = int(event["value"])
         if kind in {zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED}:
             self.fd = value if kind == zmq.EVENT_CONNECTED else -1
+
         names: dict[int, Change] = {
             self._opened: "opened",
             zmq.EVENT_DISCONNECTED: "closed",
@@ -521,7 +650,8 @@ def _watch(monitor: Monitor, guard: ConnectionGuard) -> None:
                 what, fd = monitor.next()
                 if what == "stopped":
                     return
-                (guard.add_connection if what == "opened" else guard.drop_connection)(fd)  # a listening socket has no other events
+                # A listening socket has no other events.
+                (guard.add_connection if what == "opened" else guard.drop_connection)(fd)
             guard.check()
 
 
@@ -536,7 +666,8 @@ class Waker:
 
     def wake(self) -> None:
         """Make the loop's poll return. Any thread may call it, also after `close`."""
-        with contextlib.suppress(OSError):  # the buffer is full of earlier wake-ups, or the socket is closed
+        # The buffer is full of earlier wake-ups, or the socket is closed.
+        with contextlib.suppress(OSError):
             self._writer.send(b"\0")
 
     def clear(self) -> None:
@@ -573,10 +704,11 @@ class Poller:
 
     @contextlib.contextmanager
     def watch(self, loop: AbstractEventLoop, on_ready: Callable[[], None]) -> Iterator[None]:
-        """During the block, let an event loop call `on_ready` when an endpoint may have become readable.
+        """During the block, let an event loop call `on_ready` when an endpoint may have become
+        readable.
 
-        ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So after using one, call `wait` until it
-        returns nothing, before the loop sleeps.
+        ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So
+        after using one, call `wait` until it returns nothing, before the loop sleeps.
         """
         self._loop = loop
         self._on_ready = on_ready
@@ -604,7 +736,10 @@ class Poller:
             self._loop.remove_reader(_get_descriptor(endpoint.handle))
 
     def wait(self, timeout_s: float | None) -> list[Endpoint]:
-        """Readable endpoints; empty after `timeout_s`, rounded up to a millisecond. None waits without a limit."""
+        """Readable endpoints; empty after `timeout_s`, rounded up to a millisecond.
+
+        None waits without a limit.
+        """
         timeout_ms = -1 if timeout_s is None else max(0, math.ceil(timeout_s * 1000))
         flags_by_handle = dict(zmq.zmq_poll(self._items, timeout_ms))
         return list(map(self._by_handle.__getitem__, flags_by_handle))
@@ -618,7 +753,10 @@ def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Sock
     try:
         sock = context.socket(kind)
     except zmq.ZMQError as exc:
-        raise InvalidConfig(f"cannot open another socket: {exc}; allow more open files with `ulimit -n`") from exc
+        raise InvalidConfig(
+            f"cannot open another socket: {exc}; allow more open files with `ulimit -n`"
+        ) from exc
+
     sock.setsockopt(zmq.SNDHWM, HIGH_WATER_MESSAGES)
     sock.setsockopt(zmq.RCVHWM, HIGH_WATER_MESSAGES)
     sock.setsockopt(zmq.MAXMSGSIZE, PART_BYTES + CURVE_BYTES)
@@ -636,23 +774,33 @@ def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Sock
 
 @contextlib.contextmanager
 def _reserve(address: str) -> Iterator[None]:
-    """Lock an ipc:// address while the block binds it, because libzmq removes any file with that name.
+    """Lock an ipc:// address while the block binds it, because libzmq removes any file with that
+    name.
 
-    A socket file without a listening process is replaced. Raises InvalidConfig if another process listens there, or for another file.
+    A socket file without a listening process is replaced. Raises InvalidConfig if another process
+    listens there, or for another file.
     """
     path = Path(address.removeprefix("ipc://"))
-    if not address.startswith("ipc://") or address[6:7] in {"", "*", "@"}:  # addresses with * or @ have no file of that name
+    # Addresses with * or @ have no file of that name.
+    if not address.startswith("ipc://") or address[6:7] in {"", "*", "@"}:
         yield
         return
     if not path.parent.is_dir():
         raise InvalidConfig(f"cannot listen on {address}: the folder {path.parent} does not exist")
+
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(hold_lock(path.with_name(f".{path.name}.lock")))
             if path.exists() and not path.is_socket():
-                raise InvalidConfig(f"cannot listen on {address}: the file exists and is no socket; give another path")
+                raise InvalidConfig(
+                    f"cannot listen on {address}: the file exists and is no socket; give another"
+                    " path"
+                )
             if path.exists() and _has_listener(path):
-                raise InvalidConfig(f"cannot listen on {address}: another process listens there; stop it, or give another address")
+                raise InvalidConfig(
+                    f"cannot listen on {address}: another process listens there; stop it, or give"
+                    " another address"
+                )
         except OSError as exc:
             raise InvalidConfig(f"cannot listen on {address}: {exc.strerror}") from exc
         yield
@@ -671,14 +819,20 @@ def _attach(sock: zmq.Socket[bytes], verb: str, address: str) -> None:
         getattr(sock, verb)(address)
     except (zmq.ZMQError, InvalidConfig) as exc:
         if isinstance(exc, zmq.ZMQError) and exc.errno == errno.EADDRINUSE:
-            hint = "choose another port with --listen (`listen` in a configuration file); port * is a free one"
+            hint = (
+                "choose another port with --listen (`listen` in a configuration file); port * is a"
+                " free one"
+            )
         else:
             hint = "expected an address like tcp://127.0.0.1:5555"
         raise InvalidConfig(f"cannot {verb} {address!r}: {exc}; {hint}") from exc
 
 
 def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
-    """Receive the frames of the next message. Returns an empty list if it has too many parts, and None if no message waits."""
+    """Receive the frames of the next message.
+
+    Returns an empty list if it has too many parts, and None if no message waits.
+    """
     frames: list[Frame] = []
     divided: list[Frame] = []  # the parts so far of a large frame
     try:
@@ -720,6 +874,9 @@ def _send(sock: zmq.Socket[bytes], frames: Sequence[Frame]) -> bool:
 
 
 def _divide(frame: Frame) -> list[Frame]:
-    """Parts of PART_BYTES and a shorter last one. A frame shorter than that is its own single part."""
+    """Parts of PART_BYTES and a shorter last one.
+
+    A frame shorter than that is its own single part.
+    """
     view = memoryview(frame)
     return [view[start : start + PART_BYTES] for start in range(0, len(view) + 1, PART_BYTES)]

@@ -1,9 +1,11 @@
 """The kernel's statistics of TCP connections, and time limits that depend on them.
 
-They tell a slow transfer from a silent peer. Only Linux has them, so other systems wait as long as a slow transfer could take.
+They tell a slow transfer from a silent peer. Only Linux has them, so other systems wait as long as
+a slow transfer could take.
 
-`traffic` reads the counters of one connection. `Dealer.look` (sockets.py) passes them to `ConnectionProgress.look`, and each such call
-is a "look". A "question" is a sent message after which no message has arrived yet.
+`traffic` reads the counters of one connection. `Dealer.look` (sockets.py) passes them to
+`ConnectionProgress.look`, and each such call is a "look". A "question" is a sent message after
+which no message has arrived yet.
 """
 
 from __future__ import annotations
@@ -18,25 +20,40 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 HEARTBEAT_BYTES = 128
-"""Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
+"""Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if
+the process hangs.
+"""
 PACKET_HEADER_BYTES = 72
-"""Header size of IPv6 and TCP with timestamps.  Ethernet, IPv4 and TCP together have 66 bytes."""
+"""Header size of IPv6 and TCP with timestamps. Ethernet, IPv4 and TCP together have 66 bytes."""
 UNACKNOWLEDGED_S = 1.4
-"""Time after which a watched connection ends if the other host's system acknowledges nothing, plus ROUND_TRIPS.
+"""Time after which a watched connection ends if the other host's system acknowledges nothing, plus
+ROUND_TRIPS.
 
-After an outage, a new connection is faster than TCP's exponential backoff. It also works if this host has a new address."""
+After an outage, a new connection is faster than TCP's exponential backoff. It also works if this
+host has a new address.
+"""
 RADIO_START_S = 3.0
-"""Further time for the first reply after a pause, because a radio must start. That takes 0.3 s with LTE, and longer with 3G.
+"""Further time for the first reply after a pause, because a radio must start.
 
-Source: Huang et al., MobiSys 2012."""
+That takes 0.3 s with LTE, and longer with 3G.
+
+Source: Huang et al., MobiSys 2012.
+"""
 PAUSE_S = 4.0
 """Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
-"""Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it, twice."""
+"""Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it,
+twice.
+"""
 SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S = 16_000, 30.0
-"""Without the counters, a message is assumed to be under way for as long as it takes at this rate, up to this time."""
+"""Without the counters, a message is assumed to be under way for as long as it takes at this rate,
+up to this time.
+"""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
-"""Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
+"""Option and format of Linux's `struct tcp_info`: the fields of `Traffic`.
+
+Older systems have a shorter one.
+"""
 _LAST_DATA_FORMAT = struct.Struct("=52xI")
 """The same for `tcpi_last_data_recv`, in milliseconds."""
 _CLOCK_MONOTONIC_COARSE = 6
@@ -44,7 +61,10 @@ _CLOCK_MONOTONIC_COARSE = 6
 
 
 class Traffic(NamedTuple):
-    """The kernel's counters for a connection. They are zero if it is not TCP, or if the system lacks a counter."""
+    """The kernel's counters for a connection.
+
+    They are zero if it is not TCP, or if the system lacks a counter.
+    """
 
     after_gap_sent: int = 0
     """Sent packets that the peer has received out of order, after a missing one."""
@@ -70,7 +90,11 @@ class Traffic(NamedTuple):
     @property
     def total_bytes(self) -> int:
         """All bytes of both directions, with the headers of their packets."""
-        return self.sent_bytes + self.received_bytes + PACKET_HEADER_BYTES * (self.sent + self.received)
+        return (
+            self.sent_bytes
+            + self.received_bytes
+            + PACKET_HEADER_BYTES * (self.sent + self.received)
+        )
 
     @property
     def allowance_s(self) -> float:
@@ -79,7 +103,10 @@ class Traffic(NamedTuple):
 
 
 class ConnectionProgress:
-    """Tells a slow connection from a silent peer by polling its traffic counters. The peer is expected to answer every message."""
+    """Tells a slow connection from a silent peer by polling its traffic counters.
+
+    The peer is expected to answer every message.
+    """
 
     def __init__(self) -> None:
         self._traffic = Traffic()
@@ -90,12 +117,22 @@ class ConnectionProgress:
         self._new_bytes = 0
         """Bytes sent since the last call of `look`. The kernel may not have them yet."""
         self._question_end = 0
-        """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
+        """The count of acknowledged bytes at which the first unanswered messages have reached the
+        other host.
+
+        It is 0 if there is none.
+        """
         self._waiting_since_s = math.inf
-        """Time since which a question has had neither a reply nor progress; infinite without a question."""
+        """Time since which a question has had neither a reply nor progress.
+
+        It is infinite without a question.
+        """
         self._heard_at_s = -math.inf
         self._largest_bytes = 0
-        """The largest message so far, in either direction. A heartbeat may have to wait behind such a one."""
+        """The largest message so far, in either direction.
+
+        A heartbeat may have to wait behind such a one.
+        """
 
     def record_sent(self, num_bytes: int) -> None:
         """A message was given to libzmq."""
@@ -112,20 +149,29 @@ class ConnectionProgress:
         self._waiting_since_s = math.inf
 
     def look(self, now: Traffic, at_s: float) -> bool:
-        """Whether data have moved since the last call, which explains why the peer has not answered yet.
+        """Whether data have moved since the last call, which explains why the peer has not answered
+        yet.
 
-        Three things count: the oldest unanswered message is still being sent, a reply arrives in parts, or TCP recovers a lost packet.
-        Later messages do not count, because the kernel acknowledges them even if the peer's process hangs.
+        Three things count: the oldest unanswered message is still being sent, a reply arrives in
+        parts, or TCP recovers a lost packet. Later messages do not count, because the kernel
+        acknowledges them even if the peer's process hangs.
         """
         before = self._traffic
-        reply_is_arriving = not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
+        reply_is_arriving = (
+            not self._has_message and now.received_bytes - before.received_bytes > HEARTBEAT_BYTES
+        )
         question_is_leaving = before.acknowledged_bytes < now.acknowledged_bytes and (
             now.unsent_bytes > 0 or before.acknowledged_bytes < self._question_end
         )
-        is_recovering = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
-        # Note where a new question ends in the stream. While the kernel has unsent bytes, libzmq may hold more, so the end moves on.
+        is_recovering = now.after_gap_received > before.after_gap_received or (
+            now.after_gap_sent > 0 and now.received > before.received
+        )
+
+        # Note where a new question ends in the stream. While the kernel has unsent bytes, libzmq
+        # may hold more, so the end moves on.
         if self._has_question and (not self._question_end or now.unsent_bytes):
             self._question_end = max(now.written_bytes, before.written_bytes + self._new_bytes)
+
         self._traffic = now
         self._new_bytes = 0
         self._heard_at_s = at_s if self._has_message else self._heard_at_s
@@ -138,15 +184,28 @@ class ConnectionProgress:
     @property
     def _unseen_transfer_s(self) -> float:
         """How long a message may be under way without a sign of it."""
-        return 0.0 if sys.platform == "linux" else min(self._largest_bytes / SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S)
+        return (
+            0.0
+            if sys.platform == "linux"
+            else min(self._largest_bytes / SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S)
+        )
 
     def find_unacknowledged_s(self, at_s: float) -> float:
         """How long the other host's system may now take to acknowledge data."""
-        return UNACKNOWLEDGED_S + self._traffic.allowance_s + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
+        return (
+            UNACKNOWLEDGED_S
+            + self._traffic.allowance_s
+            + (RADIO_START_S if at_s - self._heard_at_s > PAUSE_S else 0.0)
+        )
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
-        """Whether a sent message has had neither a reply nor progress for `limit_s` plus a few round trips."""
-        return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s + self._unseen_transfer_s
+        """Whether a sent message has had neither a reply nor progress for `limit_s` plus a few
+        round trips.
+        """
+        return (
+            at_s - self._waiting_since_s
+            > limit_s + self._traffic.allowance_s + self._unseen_transfer_s
+        )
 
 
 def traffic(fd: int) -> Traffic:
@@ -167,7 +226,8 @@ def _read_info(fd: int, layout: struct.Struct) -> tuple[int, ...]:
     if fd < 0 or sys.platform != "linux":
         return layout.unpack(bytes(layout.size))
     try:
-        connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)  # `_borrow` would cost more than the system call
+        # `_borrow` would cost more than the system call.
+        connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
         try:
             info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, layout.size)
         finally:
@@ -178,7 +238,9 @@ def _read_info(fd: int, layout: struct.Struct) -> tuple[int, ...]:
 
 
 def find_peer(fd: int, port: int) -> tuple[str, int]:
-    """The host and port at the other end of a TCP connection to this local port; ("", 0) if the descriptor is anything else."""
+    """The host and port at the other end of a TCP connection to this local port; ("", 0) if the
+    descriptor is anything else.
+    """
     with contextlib.suppress(OSError), _borrow(fd) as connection:
         if connection.getsockname()[1:2] == (port,):
             return tuple(connection.getpeername()[:2])
@@ -186,7 +248,10 @@ def find_peer(fd: int, port: int) -> tuple[str, int]:
 
 
 def limit_unacknowledged(fd: int, limit_s: float) -> None:
-    """Let the kernel end a connection whose data are not acknowledged for this long. Source: RFC 5482, user timeout."""
+    """Let the kernel end a connection whose data are not acknowledged for this long.
+
+    Source: RFC 5482, user timeout.
+    """
     if sys.platform == "linux":
         with contextlib.suppress(OSError), _borrow(fd) as connection:  # not TCP, or closed since
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(limit_s * 1000))

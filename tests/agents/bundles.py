@@ -26,11 +26,19 @@ def cost_models() -> tuple[CostModel, CostModel]:
 
 
 def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
-    """A bundle with random weights, large enough that its decisions differ from greedy's.  `save_bundle` fills in its digests."""
+    """A bundle with random weights, large enough that its decisions differ from greedy's.
+
+    `save_bundle` fills in its digests.
+    """
     _, cost_model = cost_models()
-    shape = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=hidden_size)
+    shape = NetworkShape(
+        state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=hidden_size
+    )
     rng = np.random.default_rng(seed)
-    arrays = {name: rng.standard_normal(size).astype(np.float32) for name, size in shape.list_tensor_shapes().items()}
+    arrays = {
+        name: rng.standard_normal(size).astype(np.float32)
+        for name, size in shape.list_tensor_shapes().items()
+    }
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
@@ -38,7 +46,11 @@ def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=Provenance(
-            scenario="congested", seed=seed, timesteps=0, profile_digest="0" * 64, created_at="2026-01-01T00:00:00+00:00"
+            scenario="congested",
+            seed=seed,
+            timesteps=0,
+            profile_digest="0" * 64,
+            created_at="2026-01-01T00:00:00+00:00",
         ),
     )
     return Bundle(manifest=manifest, arrays=arrays)
@@ -48,14 +60,26 @@ def record_observations(num: int, seed: int = 0, num_envs: int = 50) -> list[Obs
     """Observations of simulated devices under random decisions."""
     _, cost_model = cost_models()
     scenario = make_scenario()
-    sim = VectorSim(scenario, make_profile(scenario), num_envs, decisions=cost_model.decisions, pool_size=num_envs)
+    sim = VectorSim(
+        scenario,
+        make_profile(scenario),
+        num_envs,
+        decisions=cost_model.decisions,
+        pool_size=num_envs,
+    )
     rng = np.random.default_rng(seed)
     raw = sim.reset(np.arange(seed, seed + num_envs))
     observations: list[Observation] = []
     while len(observations) < num:
         at_s = sim.at_s.copy()
         observations += [
-            to_observation(raw, index, request_id=len(observations) + index, model=cost_model.model, at_s=float(at_s[index]))
+            to_observation(
+                raw,
+                index,
+                request_id=len(observations) + index,
+                model=cost_model.model,
+                at_s=float(at_s[index]),
+            )
             for index in range(num_envs)
         ]
         raw = sim.step(rng.integers(cost_model.num_decisions, size=num_envs)).raw

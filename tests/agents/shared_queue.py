@@ -1,12 +1,14 @@
 """A small offloading problem with a known optimum, for which a greedy policy is far from optimal.
 
-Requests arrive at random intervals of 0.5, 1 or 1.5 time units.  Each runs on the edge with the deep model (1.5 units of work), on the
-edge with an early exit (0.5 units, more errors), or on the device (slow, no queue).  On the edge it waits for the backlog w:
+Requests arrive at random intervals of 0.5, 1 or 1.5 time units. Each runs on the edge with the deep
+model (1.5 units of work), on the edge with an early exit (0.5 units, more errors), or on the device
+(slow, no queue). On the edge it waits for the backlog w:
 
     deep  PER_UNIT * (w + 1.5)            early  PER_UNIT * (w + 0.5) + ERROR            device  DEVICE
 
-For the request itself, deep is always cheaper than early, but its work delays all later requests.  Greedy fills the queue until the
-device costs no more.  The optimum, found by value iteration over the backlog, keeps the queue short.
+For the request itself, deep is always cheaper than early, but its work delays all later requests.
+Greedy fills the queue until the device costs no more. The optimum, found by value iteration over
+the backlog, keeps the queue short.
 """
 
 from __future__ import annotations
@@ -33,14 +35,17 @@ BACKLOGS = np.arange(0, MAX_BACKLOG + UNIT, UNIT)
 
 
 def costs(backlog: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Cost of a request by candidate, [N, 3].  The backlog counts as at most that of a full queue."""
+    """Cost of a request by candidate, [N, 3].
+
+    The backlog counts as at most that of a full queue.
+    """
     base = PER_UNIT * WORK + np.array([0.0, ERROR, DEVICE])
     full = (backlog[:, None] + WORK > MAX_BACKLOG) & (WORK > 0)
     return base + PER_UNIT * backlog[:, None] * (WORK > 0) + 2.0 * full
 
 
 class SharedQueue(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
-    """N edges as a vector environment.  `group_size` adjacent ones have the same arrivals."""
+    """N edges as a vector environment. `group_size` adjacent ones have the same arrivals."""
 
     metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
 
@@ -60,14 +65,20 @@ class SharedQueue(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):
         self._backlog = np.zeros(num_envs)
         self._step = np.zeros(num_envs, dtype=np.int64)
 
-    def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
+    def reset(
+        self, *, seed: int | None = None, options: dict[str, Any] | None = None
+    ) -> tuple[FeatureDict, dict[str, Any]]:
         """Empty the queues, and start each environment at another step of its episode."""
         super().reset(seed=seed)
         self._backlog[:] = 0
-        self._step[:] = self.np_random.integers(STEPS, size=self.num_envs // self.group_size).repeat(self.group_size)
+        self._step[:] = self.np_random.integers(
+            STEPS, size=self.num_envs // self.group_size
+        ).repeat(self.group_size)
         return features(self._backlog), {}
 
-    def step(self, actions: NDArray[np.int64]) -> tuple[FeatureDict, NDArray[Any], NDArray[np.bool_], NDArray[np.bool_], dict[str, Any]]:
+    def step(
+        self, actions: NDArray[np.int64]
+    ) -> tuple[FeatureDict, NDArray[Any], NDArray[np.bool_], NDArray[np.bool_], dict[str, Any]]:
         """Charge the request, queue its work, and let the time to the next one pass."""
         reward = -costs(self._backlog)[np.arange(self.num_envs), actions]
         gap = self.np_random.choice(GAPS, self.num_envs // self.group_size).repeat(self.group_size)
@@ -86,7 +97,9 @@ def features(backlog: NDArray[np.float64]) -> FeatureDict:
     work = np.broadcast_to(WORK, regret.shape)
     at_edge = np.broadcast_to(WORK > 0, regret.shape)
     return {
-        "state": np.stack([backlog / MAX_BACKLOG, np.ones(len(backlog))], axis=1).astype(np.float32),
+        "state": np.stack([backlog / MAX_BACKLOG, np.ones(len(backlog))], axis=1).astype(
+            np.float32
+        ),
         "candidates": np.stack([regret, work, at_edge], axis=2).astype(np.float32),
         "mask": np.ones(regret.shape, dtype=np.int8),
     }
@@ -113,7 +126,9 @@ def best_policy() -> NDArray[np.int64]:
 
 
 def mean_cost(policy: NDArray[np.int64]) -> float:
-    """Exact long-run cost per request of a policy [B], from the stationary distribution of its Markov chain."""
+    """Exact long-run cost per request of a policy [B], from the stationary distribution of its
+    Markov chain.
+    """
     rows = np.arange(len(BACKLOGS))
     chain = transitions()[rows, policy]
     share = np.full(len(BACKLOGS), 1 / len(BACKLOGS))

@@ -49,16 +49,26 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("in_folder")
 def test_own_policies_are_checked() -> None:
-    """A valid policy decides every request; a wrong decision is an error that has the nearest valid one."""
+    """A valid policy decides every request; a wrong decision is an error that has the nearest valid
+    one.
+    """
     scenario, profile = resolve("congested", None)
     models = build_cost_model(profile, scenario), build_action_set_costs(scenario, profile)
     system = EventSystem(scenario, profile, split="test")
     made = import_policies(["own_rules:Fixed", "own_rules:Wrong, tau 5", "greedy"])
     assert list(made) == ["own_rules:Fixed", "own_rules:Wrong"]
     outcomes = run_episode(system, made["own_rules:Fixed"](*models), seed=1).outcomes
-    assert {(outcome.first_decision or outcome.decision).cuts for outcome in outcomes if outcome.decision is not None} == {(0, 7)}
-    with pytest.raises(InvalidDecision, match=r"the nearest one is int8 x2 d0-e7: variant='int8', cuts=\(0, 7\), exit=2"):
+    assert {
+        (outcome.first_decision or outcome.decision).cuts
+        for outcome in outcomes
+        if outcome.decision is not None
+    } == {(0, 7)}
+    with pytest.raises(
+        InvalidDecision,
+        match=r"the nearest one is int8 x2 d0-e7: variant='int8', cuts=\(0, 7\), exit=2",
+    ):
         run_episode(system, made["own_rules:Wrong"](*models), seed=1)
+
     for name, message in (("nothing", "must return a policy"), ("broken", "raised TypeError")):
         factory = import_policies([f"own_rules:{name}"])[f"own_rules:{name}"]
         with pytest.raises(InvalidInput, match=message):
@@ -74,7 +84,9 @@ def test_packages_name_their_policies(monkeypatch: pytest.MonkeyPatch) -> None:
     assert own_policies.list_installed_policies() == ["edge-rule"]
     scenario, profile = resolve("congested", None)
     cost_model = build_cost_model(profile, scenario)
-    assert import_policies([])["edge-rule"](cost_model, cost_model).decide(make_observation()).cuts == (0, 7)
+    assert import_policies([])["edge-rule"](cost_model, cost_model).decide(
+        make_observation()
+    ).cuts == (0, 7)
 
 
 @pytest.mark.usefixtures("in_folder")

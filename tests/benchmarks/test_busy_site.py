@@ -1,4 +1,4 @@
-"""The short form of the busy site, and its upper bound.  No time is judged."""
+"""The short form of the busy site, and its upper bound. No time is judged."""
 
 from __future__ import annotations
 
@@ -17,12 +17,22 @@ from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, c
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
 
 
-@pytest.mark.parametrize(("faults", "mbit", "num_done"), [((), 100, 12.5), ((Fault("frozen", 0, 0.5),), 100, 7.5), ((), 0.008, 3.5)])
-def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: float, tmp_path: Path) -> None:
-    """Of 20 requests at once, the server does 10 by the deadline, and the device 2.5.  The slow link carries one."""
+@pytest.mark.parametrize(
+    ("faults", "mbit", "num_done"),
+    [((), 100, 12.5), ((Fault("frozen", 0, 0.5),), 100, 7.5), ((), 0.008, 3.5)],
+)
+def test_the_bound_by_hand(
+    faults: tuple[Fault, ...], mbit: float, num_done: float, tmp_path: Path
+) -> None:
+    """Of 20 requests at once, the server does 10 by the deadline, and the device 2.5.
+
+    The slow link carries one.
+    """
     (tmp_path / "image").write_bytes(bytes(1000))
     arrivals = [Arrival(0.0, 0, tmp_path / "image")] * 20
-    assert 20 * compute_bound(Situation(1, 20, faults=faults), arrivals, [mbit], 0.1) == pytest.approx(num_done, abs=0.06)
+    assert 20 * compute_bound(
+        Situation(1, 20, faults=faults), arrivals, [mbit], 0.1
+    ) == pytest.approx(num_done, abs=0.06)
 
 
 @pytest.mark.long
@@ -30,14 +40,34 @@ def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: flo
 def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path) -> None:
     if reason := why_impossible() if shutil.which("haproxy") else "needs haproxy":
         pytest.skip(reason)
-    model = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
+    model = write(
+        tmp_path,
+        f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}",
+        w=EYE,
+    )
     photos = paint(tmp_path, red="red", green="green", blue="blue")
-    options = "--short --seeds 1 --situations two-servers mixed --systems haproxy-tuned script drlctl"
-    command = [sys.executable, "-m", "benchmarks.serving.busy_site", tmp_path, model, photos, *options.split()]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    options = (
+        "--short --seeds 1 --situations two-servers mixed --systems haproxy-tuned script drlctl"
+    )
+    command = [
+        sys.executable,
+        "-m",
+        "benchmarks.serving.busy_site",
+        tmp_path,
+        model,
+        photos,
+        *options.split(),
+    ]
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False
+    )
     assert "| situation | haproxy-tuned | script | drlctl | bound |" in done.stdout, done.stderr
     for run in (tmp_path / "runs").iterdir():
-        assert {reply["is_same"] for reply in json.loads(run.read_text())["played"]["replies"] if reply["is_in_time"]} == {True}, run
+        assert {
+            reply["is_same"]
+            for reply in json.loads(run.read_text())["played"]["replies"]
+            if reply["is_in_time"]
+        } == {True}, run
 
 
 def make_run(system: str, situation: str, num_in_time: int, seed: int = 1) -> SiteRun:
@@ -45,9 +75,15 @@ def make_run(system: str, situation: str, num_in_time: int, seed: int = 1) -> Si
     return SiteRun(system, situation, seed, 1.0, Played(replies, 0, 0, 0.0))
 
 
-def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(capsys: pytest.CaptureFixture[str]) -> None:
+def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     counts = {"over": (6, 6, 6), "near": (3, 6, 9), "mixed": (10, 10, 10)}
-    own = [make_run("drlctl", row, count, seed) for row in counts for seed, count in enumerate(counts[row])]
+    own = [
+        make_run("drlctl", row, count, seed)
+        for row in counts
+        for seed, count in enumerate(counts[row])
+    ]
     print_targets([*own, *(make_run("haproxy-tuned", run.situation, 7, run.seed) for run in own)])
     printed = capsys.readouterr().out
     assert "MISSED: no row is clearly more than 2 points behind (over)" in printed
@@ -56,20 +92,34 @@ def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(capsys: 
 
 def test_a_restart_ends_with_the_first_response_of_the_server() -> None:
     """The server is started at 16 s."""
-    replies = [Reply(at_s, 0.5, True, True, {"computed_on": place}) for at_s, place in ((13, "edge"), (17, "device"), (18, "edge"))]
+    replies = [
+        Reply(at_s, 0.5, True, True, {"computed_on": place})
+        for at_s, place in ((13, "edge"), (17, "device"), (18, "edge"))
+    ]
     assert SiteRun("drlctl", "faults", 1, 1.0, Played(replies, 0, 0, 0.0)).find_restart_s() == 2.5
 
 
-def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_rival_that_played_one_row_does_not_hide_the_others(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     over = [make_run("drlctl", "over", 5), make_run("haproxy", "over", 7)]
-    print_verdict([*over, make_run("drlctl", "mobile", 9), make_run("haproxy", "mobile", 6), make_run("script", "mobile", 8)])
+    print_verdict(
+        [
+            *over,
+            make_run("drlctl", "mobile", 9),
+            make_run("haproxy", "mobile", 6),
+            make_run("script", "mobile", 8),
+        ]
+    )
     printed = capsys.readouterr().out
     assert "over, with -20.0 points" in printed
     assert "Means of 2 rows: drlctl 70.0, haproxy 65.0, bound 100.0." in printed
 
 
 def test_a_class_is_judged_by_its_label_and_objects_by_their_boxes() -> None:
-    assert [score_prediction({"prediction": name}, {"prediction": "1", "label": "2"}) for name in "12"] == [0, 1]
+    assert [
+        score_prediction({"prediction": name}, {"prediction": "1", "label": "2"}) for name in "12"
+    ] == [0, 1]
     near, far = ({"number": 3, "corners": [left, 0, left + 10, 10]} for left in (0, 50))
     found = [near | {"corners": [2, 0, 12, 10]}, near, far | {"number": 4}]
     assert score_prediction({"objects": found}, {"objects": [near, far]}) == 2 / 5

@@ -11,7 +11,13 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.serving.sites.generator import BATCHING_GPU, NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
+from benchmarks.serving.sites.generator import (
+    BATCHING_GPU,
+    NAMED_SITES,
+    RECOVERY_S,
+    SMALL_GPU,
+    draw_site,
+)
 from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
 from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
@@ -104,7 +110,9 @@ def test_the_backlog_that_a_server_reports_after_a_stall_is_soon_tested_again() 
     physics = play_drlctl(site, seed=1)
     back_at_s = site.disturbance.end_s
     latencies_s = [
-        each for request, each in zip(physics.requests, physics.latencies_s, strict=True) if 0.3 < request.at_s - back_at_s < 0.8
+        each
+        for request, each in zip(physics.requests, physics.latencies_s, strict=True)
+        if 0.3 < request.at_s - back_at_s < 0.8
     ]
     assert fmean(each <= site.slo_s for each in latencies_s) >= 0.4
 
@@ -137,7 +145,9 @@ def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
         has_hard_deadlines=True,
         duration_s=5,
     )
-    on_time_percents = [play_drlctl(site, seed).compute_on_time_percent(dip.end_s + 1) for seed in (1, 2, 3)]
+    on_time_percents = [
+        play_drlctl(site, seed).compute_on_time_percent(dip.end_s + 1) for seed in (1, 2, 3)
+    ]
     assert sum(on_time_percents) / 3 >= 75
 
 
@@ -177,10 +187,21 @@ def test_a_device_offloads_what_would_take_the_threads_of_a_running_job() -> Non
     [(SMALL_GPU._replace(slowdown=0.7), 100), (SMALL_GPU, 3.5)],
     ids=["accelerator", "link"],
 )
-def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware, uplink_mbit: float) -> None:
+def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(
+    edge: Hardware, uplink_mbit: float
+) -> None:
     """A late request needs about 45 ms, which is over a quarter of the other requests' slack."""
     stall = Disturbance("stall", 1, 3)
-    site = SiteSpec((2,), 0.15, edge, Hardware(1000), uplink_mbit=uplink_mbit, num_cameras=1, disturbance=stall, duration_s=25)
+    site = SiteSpec(
+        (2,),
+        0.15,
+        edge,
+        Hardware(1000),
+        uplink_mbit=uplink_mbit,
+        num_cameras=1,
+        disturbance=stall,
+        duration_s=25,
+    )
     physics = play_drlctl(site, seed=1)
     assert 1 < max(physics.latencies_s) < 15
 
@@ -190,11 +211,20 @@ def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware,
     [
         pytest.param(70021, RivalSettings("edge", 160, 0.4), 2, id="requests wait through a stall"),
         pytest.param(95148, RivalSettings("edge", 3, threads=4), 3, id="jobs need several threads"),
-        pytest.param(95080, RivalSettings("edge", 160, 0.4), 4, id="bursts on a GPU with spare capacity"),
-        pytest.param(100002, RivalSettings("cloud", 1, max_batch=16), 10, id="a fleet reports over a slow link"),
+        pytest.param(
+            95080, RivalSettings("edge", 160, 0.4), 4, id="bursts on a GPU with spare capacity"
+        ),
+        pytest.param(
+            100002,
+            RivalSettings("cloud", 1, max_batch=16),
+            10,
+            id="a fleet reports over a slow link",
+        ),
     ],
 )
-def test_drlctl_stays_close_to_the_rival_on_hard_sites(number: int, rival: RivalSettings, max_gap: float) -> None:
+def test_drlctl_stays_close_to_the_rival_on_hard_sites(
+    number: int, rival: RivalSettings, max_gap: float
+) -> None:
     site = draw_site(number)
     rival_percent = play_rival(site, rival, seed=1).compute_on_time_percent()
     assert play_drlctl(site, seed=1).compute_on_time_percent() >= rival_percent - max_gap
@@ -202,13 +232,17 @@ def test_drlctl_stays_close_to_the_rival_on_hard_sites(number: int, rival: Rival
 
 def test_a_small_model_does_not_make_a_backend_look_full() -> None:
     edge = Hardware(0.07, 16, "backend", instances=5, launch_s=0.001)
-    site = SiteSpec((200,), 0.086, edge, models=(ModelSpec(0.06), ModelSpec(0.48)), num_cameras=0, duration_s=5)
+    site = SiteSpec(
+        (200,), 0.086, edge, models=(ModelSpec(0.06), ModelSpec(0.48)), num_cameras=0, duration_s=5
+    )
     assert play_drlctl(site, seed=1).compute_on_time_percent() >= 96
 
 
 def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
     """By Little's law, over 200 requests are pending."""
-    site = SiteSpec((250,), 2.0, Hardware(0.5, cores=32), Hardware(1000), round_trip_s=0.8, duration_s=2)
+    site = SiteSpec(
+        (250,), 2.0, Hardware(0.5, cores=32), Hardware(1000), round_trip_s=0.8, duration_s=2
+    )
     assert play_drlctl(site, seed=1).compute_on_time_percent() == 100
 
 
@@ -217,10 +251,15 @@ def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_b
     assert site.disturbance is not None
     from_s = site.disturbance.end_s + RECOVERY_S
     calm = play_drlctl(site._replace(disturbance=None), seed=1)
-    assert play_drlctl(site, seed=1).compute_on_time_percent(from_s) >= calm.compute_on_time_percent(from_s) - 3
+    assert (
+        play_drlctl(site, seed=1).compute_on_time_percent(from_s)
+        >= calm.compute_on_time_percent(from_s) - 3
+    )
 
 
 def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:
     site = draw_site(100175)
-    hard, soft = (play_drlctl(site._replace(has_hard_deadlines=is_hard), seed=6) for is_hard in (True, False))
+    hard, soft = (
+        play_drlctl(site._replace(has_hard_deadlines=is_hard), seed=6) for is_hard in (True, False)
+    )
     assert soft.compute_on_time_percent() >= hard.compute_on_time_percent() - 3

@@ -1,4 +1,7 @@
-"""Each benchmark runs at a tiny size, so that a change of the product cannot break it unnoticed.  No figure is judged."""
+"""Each benchmark runs at a tiny size, so that a change of the product cannot break it unnoticed.
+
+No figure is judged.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,15 @@ ONLY_STARTED = (
     "site_changes",
 )
 """These need downloads, other makers' programs or root, and take minutes at any size."""
-OTHER_PROGRAMS = ("--data-binary", "--file", "--fixed-strings", "--null", "--only-matching", "--recursive", "--text")
+OTHER_PROGRAMS = (
+    "--data-binary",
+    "--file",
+    "--fixed-strings",
+    "--null",
+    "--only-matching",
+    "--recursive",
+    "--text",
+)
 """The options that they give to curl and grep."""
 
 Run = Callable[..., str]
@@ -79,12 +90,16 @@ def import_benchmark(name: str) -> ModuleType:
     """The module with a benchmark's `main`."""
     benchmark = find_benchmarks()[name]
     is_package = benchmark.source.stem == "__main__"
-    return importlib.import_module(f"{benchmark.module}.__main__" if is_package else benchmark.module)
+    return importlib.import_module(
+        f"{benchmark.module}.__main__" if is_package else benchmark.module
+    )
 
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs a benchmark's `main` with a command line and with other values of its constants, and returns what it prints."""
+    """Runs a benchmark's `main` with a command line and with other values of its constants, and
+    returns what it prints.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     Path("tiny.toml").write_text(TINY, encoding="utf-8")
@@ -104,27 +119,41 @@ def test_every_benchmark_has_a_test() -> None:
     here = {name for name in find_benchmarks() if f"test_{name}" in globals()}
     assert {*here, *RUN_ELSEWHERE, *ONLY_STARTED} == set(find_benchmarks())
     for name, file in RUN_ELSEWHERE.items():
-        assert re.search(rf"from benchmarks\.\w+(\.| import ){name}", (ROOT / "tests" / file).read_text(encoding="utf-8"))
+        assert re.search(
+            rf"from benchmarks\.\w+(\.| import ){name}",
+            (ROOT / "tests" / file).read_text(encoding="utf-8"),
+        )
 
 
 def list_options(command: Any) -> set[str]:
-    own = {name for parameter in command.params for name in (*parameter.opts, *parameter.secondary_opts)}
+    own = {
+        name
+        for parameter in command.params
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
     return own.union(*map(list_options, getattr(command, "commands", {}).values()))
 
 
 @pytest.mark.parametrize("name", ONLY_STARTED)
-def test_a_large_benchmark_starts_and_names_options_that_exist(name: str, run: Run, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_large_benchmark_starts_and_names_options_that_exist(
+    name: str, run: Run, capsys: pytest.CaptureFixture[str]
+) -> None:
     try:
         with pytest.raises(SystemExit, match=r"^0$"):
             run(f"{name} --help")
     except ModuleNotFoundError as exc:
         assert not str(exc.name).startswith(("drlctl", "benchmarks"))  # noqa: PT017
         pytest.skip(f"needs {exc.name}")
+
     option = re.compile(r"(?<![\w-])--[a-z][\w-]+")
     own = option.findall(capsys.readouterr().out)
     tree = ast.parse(inspect.getsource(import_benchmark(name)))
     texts = " ".join(str(node.value) for node in ast.walk(tree) if isinstance(node, ast.Constant))
-    assert not set(option.findall(texts)) - {*own, *list_options(typer.main.get_command(app)), *OTHER_PROGRAMS}
+    assert not set(option.findall(texts)) - {
+        *own,
+        *list_options(typer.main.get_command(app)),
+        *OTHER_PROGRAMS,
+    }
 
 
 def test_baselines(run: Run) -> None:
@@ -140,8 +169,15 @@ def test_compression(run: Run) -> None:
     from benchmarks.models.compression import FIT
 
     digits = load_dataset("digits")
-    few = replace(digits, splits={name: part.select_rows(slice(8)) for name, part in digits.splits.items()})
-    printed = run("compression digits out", load_dataset=lambda _: few, FIT=replace(FIT, epochs=1, batch_size=2), FORMS={})
+    few = replace(
+        digits, splits={name: part.select_rows(slice(8)) for name, part in digits.splits.items()}
+    )
+    printed = run(
+        "compression digits out",
+        load_dataset=lambda _: few,
+        FIT=replace(FIT, epochs=1, batch_size=2),
+        FORMS={},
+    )
     assert "int8  test accuracy" in printed
 
 
@@ -155,7 +191,9 @@ def test_exits(run: Run) -> None:
         file = Path("images", str(number % 2), f"{number}.png")
         file.parent.mkdir(parents=True, exist_ok=True)
         Image.new("RGB", (32, 32), (number, 200 * (number % 2), 0)).save(file)
-    assert "| trained |" in run(f"exits weights.pt images --network {test_transfer.FACTORY} --epochs 1")
+    assert "| trained |" in run(
+        f"exits weights.pt images --network {test_transfer.FACTORY} --epochs 1"
+    )
 
 
 def test_fleets(run: Run) -> None:
@@ -165,15 +203,22 @@ def test_fleets(run: Run) -> None:
 @pytest.fixture
 def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
     """Writes a trace into the current folder, and replaces `load_scenarios`."""
-    Path("traces.jsonl.gz").write_bytes(gzip.compress(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}).encode()))
+    Path("traces.jsonl.gz").write_bytes(
+        gzip.compress(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}).encode())
+    )
     return lambda _: {"tiny": ProfiledScenario(*resolve("tiny.toml", None))}
 
 
 def test_pretrained(run: Run) -> None:
     tiny = SimpleNamespace(
-        profiled=DrawnScenario(*resolve("tiny.toml", None), build_action_set_costs(*resolve("tiny.toml", None)).decisions)
+        profiled=DrawnScenario(
+            *resolve("tiny.toml", None),
+            build_action_set_costs(*resolve("tiny.toml", None)).decisions,
+        )
     )
-    assert "| fine-tuned |" in run("pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
+    assert "| fine-tuned |" in run(
+        "pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4
+    )
 
 
 def test_learning(run: Run) -> None:
@@ -183,7 +228,9 @@ def test_learning(run: Run) -> None:
 
 def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1)
-    table = run("tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=16, CHECKPOINT_SHARES=(0.0,))
+    table = run(
+        "tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=16, CHECKPOINT_SHARES=(0.0,)
+    )
     assert "| untrained PPO | PPO | DQN | A2C |" in table
     assert Path("runs/tasks/curves.png").exists()
 
@@ -191,7 +238,9 @@ def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_goals(run: Run, tiny_scenarios: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
     budgets = {"tiny": {"energy_joules": 0.05}}
-    table = run("goals .", load_scenarios=tiny_scenarios, NUM_REQUESTS=20, NUM_DRIVES=2, BUDGETS=budgets)
+    table = run(
+        "goals .", load_scenarios=tiny_scenarios, NUM_REQUESTS=20, NUM_DRIVES=2, BUDGETS=budgets
+    )
     assert "| best weights |" in table
 
 
@@ -216,7 +265,9 @@ def test_sim_speed(run: Run) -> None:
 
 def test_tau(run: Run) -> None:
     profiled = with_job(*resolve("tiny.toml", None), test_job.JOB)
-    assert "threshold tau" in run("tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: profiled)
+    assert "threshold tau" in run(
+        "tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: profiled
+    )
 
 
 def test_the_real_training_of_tau_learns() -> None:
@@ -229,8 +280,13 @@ def test_the_real_training_of_tau_learns() -> None:
 def test_tcp() -> None:
     if reason := why_impossible():
         pytest.skip(reason)
-    code = "from benchmarks.network import tcp; tcp.CASES = tcp.CASES[:1]; tcp.NUM_PAYLOADS = 4; tcp.MEAN_PAUSE_S = 0.01; tcp.main()"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
+    code = (
+        "from benchmarks.network import tcp; tcp.CASES = tcp.CASES[:1]; tcp.NUM_PAYLOADS = 4;"
+        " tcp.MEAN_PAUSE_S = 0.01; tcp.main()"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False
+    )
     assert "150 kB" in done.stdout, done.stderr
 
 
@@ -238,7 +294,11 @@ def test_tcp() -> None:
 def test_poison() -> None:
     """Its exit code depends on timings. The first poison crashes a worker."""
     done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.serving.poison", "--seconds=3"], cwd=ROOT, capture_output=True, text=True, check=False
+        [sys.executable, "-m", "benchmarks.serving.poison", "--seconds=3"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert "'crash'), '400')" in done.stdout
     assert "goodput is" in done.stdout

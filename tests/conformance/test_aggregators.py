@@ -11,7 +11,12 @@ from hypothesis.extra import numpy as hnp
 
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor, MalformedMessage
 from drlctl.runtime.training.aggregation import AGGREGATORS, Aggregator, find_aggregator
-from drlctl.runtime.training.aggregation.server_optimiser import Adam, ServerState, decode_state, encode_state
+from drlctl.runtime.training.aggregation.server_optimiser import (
+    Adam,
+    ServerState,
+    decode_state,
+    encode_state,
+)
 from tests.runtime.training.updates import update_of, updates_of
 
 ROBUST = sorted(name for name, aggregator in AGGREGATORS.items() if aggregator.robust)
@@ -33,7 +38,9 @@ def test_the_registry_is_sorted_and_has_fedavg() -> None:
 
 def test_an_unknown_aggregator_is_refused_by_name() -> None:
     """The error for an unknown name lists all aggregators."""
-    with pytest.raises(InvalidConfig, match=r"unknown aggregator 'sum'; there is fedadam, .*trimmed_mean"):
+    with pytest.raises(
+        InvalidConfig, match=r"unknown aggregator 'sum'; there is fedadam, .*trimmed_mean"
+    ):
         find_aggregator("sum")
 
 
@@ -46,7 +53,9 @@ def test_the_order_of_arrival_never_matters(deltas: np.ndarray, random: object) 
     shuffled = updates.copy()
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_array_equal(aggregator.rule(updates), aggregator.rule(shuffled), err_msg=name)
+        np.testing.assert_array_equal(
+            aggregator.rule(updates), aggregator.rule(shuffled), err_msg=name
+        )
 
 
 @pytest.mark.slow
@@ -57,7 +66,9 @@ def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> 
     counts = [1 + index for index in range(len(deltas))]
     few, many = updates_of(deltas, counts), updates_of(deltas, [factor * count for count in counts])
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_allclose(aggregator.rule(few), aggregator.rule(many), rtol=1e-5, atol=1e-5, err_msg=name)
+        np.testing.assert_allclose(
+            aggregator.rule(few), aggregator.rule(many), rtol=1e-5, atol=1e-5, err_msg=name
+        )
 
 
 @pytest.mark.slow
@@ -66,7 +77,9 @@ def test_only_the_ratios_of_examples_matter(deltas: np.ndarray, factor: int) -> 
 def test_one_update_is_the_result(delta: np.ndarray, num_examples: int) -> None:
     """The combination of one update is that update."""
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_array_equal(aggregator.rule([update_of(delta, num_examples=num_examples)]), delta, err_msg=name)
+        np.testing.assert_array_equal(
+            aggregator.rule([update_of(delta, num_examples=num_examples)]), delta, err_msg=name
+        )
 
 
 @pytest.mark.slow
@@ -76,7 +89,9 @@ def test_equal_updates_are_the_result(delta: np.ndarray, num_clients: int) -> No
     """The combination of equal updates is that update."""
     updates = updates_of(np.tile(delta, (num_clients, 1)))
     for name, aggregator in AGGREGATORS.items():
-        np.testing.assert_allclose(aggregator.rule(updates), delta, rtol=1e-6, atol=1e-6, err_msg=name)
+        np.testing.assert_allclose(
+            aggregator.rule(updates), delta, rtol=1e-6, atol=1e-6, err_msg=name
+        )
 
 
 @pytest.mark.slow
@@ -86,7 +101,9 @@ def test_equal_updates_are_the_result(delta: np.ndarray, num_clients: int) -> No
     hnp.arrays(np.float32, (2, 3), elements=st.floats(-(2.0**100), 2.0**100, width=32)),
 )
 def test_robust_rules_limit_malicious_clients(honest: np.ndarray, lies: np.ndarray) -> None:
-    """With a robust rule, two malicious clients of ten cannot make the result much larger than the honest updates."""
+    """With a robust rule, two malicious clients of ten cannot make the result much larger than the
+    honest updates.
+    """
     updates = updates_of(np.concatenate([honest, lies]), [1] * 8 + [10**9] * 2)
     largest = np.linalg.norm(honest, axis=1).max()
     for name in ROBUST:
@@ -148,10 +165,14 @@ def test_running_statistics_are_averaged(aggregator: Aggregator) -> None:
     weights, alone = np.zeros(5, np.float32), np.zeros(3, np.float32)
     state, state_alone = aggregator.start(5), aggregator.start(3)
     for _ in range(2):
-        gradients, found = rng.normal(size=(5, 3)).astype(np.float32), 100.0 + np.arange(10, dtype=np.float32).reshape(5, 2)
+        gradients, found = (
+            rng.normal(size=(5, 3)).astype(np.float32),
+            100.0 + np.arange(10, dtype=np.float32).reshape(5, 2),
+        )
         updates = updates_of(np.concatenate([gradients, found - weights[3:]], axis=1))
         weights, state = aggregator.aggregate(weights, updates, state, num_trained=3)
         alone, state_alone = aggregator.aggregate(alone, updates_of(gradients), state_alone)
+
     np.testing.assert_allclose(weights[3:], [104.0, 105.0], rtol=1e-6)
     np.testing.assert_array_equal(weights[:3], alone)
 
@@ -161,7 +182,9 @@ def test_robust_rules_limit_malicious_statistics() -> None:
     deltas = np.ones((5, 3), np.float32)
     deltas[4, 2] = -1e30
     for name in ROBUST:
-        moved, _ = AGGREGATORS[name].aggregate(np.zeros(3, np.float32), updates_of(deltas), AGGREGATORS[name].start(3), num_trained=2)
+        moved, _ = AGGREGATORS[name].aggregate(
+            np.zeros(3, np.float32), updates_of(deltas), AGGREGATORS[name].start(3), num_trained=2
+        )
         np.testing.assert_allclose(moved, 1.0, rtol=1e-6, err_msg=name)
 
 
@@ -180,7 +203,9 @@ def test_a_checkpoint_resumes_exactly(aggregator: Aggregator) -> None:
 def test_a_checkpoint_of_another_model_or_optimiser_is_refused(aggregator: Aggregator) -> None:
     """A state that is corrupt, of another length, or not finite is refused."""
     other = ServerState(first_moment=np.zeros(7), second_moment=np.zeros(9))
-    spoilt = msgspec.structs.replace(aggregator.start(3), first_moment=np.full(aggregator.start(3).first_moment.shape, np.nan))
+    spoilt = msgspec.structs.replace(
+        aggregator.start(3), first_moment=np.full(aggregator.start(3).first_moment.shape, np.nan)
+    )
     for blob in (encode_state(other), b"", b"\xc1"):
         with pytest.raises(MalformedMessage):
             decode_state(blob, like=aggregator.start(3))

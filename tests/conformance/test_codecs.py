@@ -17,7 +17,14 @@ from drlctl.runtime.errors import InvalidDecision, InvalidTensor, MalformedMessa
 from drlctl.runtime.messages import DType, TensorSpec
 from drlctl.runtime.transport.codecs import CODECS, find_codec, is_lossless
 from drlctl.runtime.transport.codecs.interface import Codec
-from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHeader, count_raw_bytes, make_tensor_spec
+from drlctl.runtime.transport.codecs.raw import (
+    Affine,
+    AsIs,
+    Sparse,
+    TensorHeader,
+    count_raw_bytes,
+    make_tensor_spec,
+)
 
 DTYPES = get_args(DType)
 SHAPES = [(), (0,), (1,), (7,), (0, 3), (1, 16, 9, 9), (3, 1, 257), (1, 64, 64, 64)]
@@ -54,8 +61,14 @@ def finite_arrays(dtypes: tuple[str, ...] = DTYPES) -> st.SearchStrategy[np.ndar
     """Small arrays of finite values, with extremes and subnormals."""
 
     def of(dtype: str) -> st.SearchStrategy[np.ndarray]:
-        elements = {"allow_nan": False, "allow_infinity": False} if dtype.startswith("float") else {}
-        return hnp.arrays(dtype, hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=9), elements=elements or None)
+        elements = (
+            {"allow_nan": False, "allow_infinity": False} if dtype.startswith("float") else {}
+        )
+        return hnp.arrays(
+            dtype,
+            hnp.array_shapes(min_dims=0, max_dims=4, min_side=0, max_side=9),
+            elements=elements or None,
+        )
 
     return st.sampled_from(dtypes).flatmap(of)
 
@@ -71,7 +84,9 @@ def test_the_registry_is_sorted_and_has_identity() -> None:
 
 def test_an_unknown_codec_is_refused_by_name() -> None:
     """The error for an unknown name lists all codecs."""
-    with pytest.raises(InvalidDecision, match=r"unknown codec 'zip'; there is fp16, .*identity\+zstd"):
+    with pytest.raises(
+        InvalidDecision, match=r"unknown codec 'zip'; there is fp16, .*identity\+zstd"
+    ):
         find_codec("zip")
 
 
@@ -81,7 +96,9 @@ def test_an_unknown_codec_is_refused_by_name() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_round_trip_keeps_shape_and_dtype(codec: Codec, shape: tuple[int, ...]) -> None:
-    """Every codec keeps shape and dtype of any tensor, and encodes it in at most the estimated bytes."""
+    """Every codec keeps shape and dtype of any tensor, and encodes it in at most the estimated
+    bytes.
+    """
     for dtype in DTYPES:
         tensor = activations(shape, dtype)
         encoded = codec.encode(tensor)
@@ -92,7 +109,9 @@ def test_round_trip_keeps_shape_and_dtype(codec: Codec, shape: tuple[int, ...]) 
 
 @given(finite_arrays())
 def test_any_finite_tensor_round_trips_within_the_estimate(tensor: np.ndarray) -> None:
-    """Every codec encodes any finite values in at most the estimated bytes, and decodes finite values."""
+    """Every codec encodes any finite values in at most the estimated bytes, and decodes finite
+    values.
+    """
     for name, codec in CODECS.items():
         encoded = codec.encode(tensor)
         decoded = codec.decode(encoded.header, encoded.frame, make_tensor_spec(tensor))
@@ -104,14 +123,20 @@ def test_any_finite_tensor_round_trips_within_the_estimate(tensor: np.ndarray) -
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [dtype for dtype in DTYPES if dtype not in FLOATS])
 def test_other_types_are_exact_whatever_the_codec(codec: Codec, dtype: str) -> None:
-    """Lossy codecs do not change integers, such as images and quantised activations, nor booleans and float64."""
+    """Lossy codecs do not change integers, such as images and quantised activations, nor booleans
+    and float64.
+    """
     num_levels = 2 if dtype == "bool" else 256
-    tensor = np.random.default_rng(1).integers(0, num_levels, size=(2, 400), dtype=np.uint8).view(dtype)
+    tensor = (
+        np.random.default_rng(1).integers(0, num_levels, size=(2, 400), dtype=np.uint8).view(dtype)
+    )
     np.testing.assert_array_equal(round_trip(codec, tensor), tensor)
 
 
 def test_encoding_is_deterministic_and_leaves_its_input_alone(codec: Codec) -> None:
-    """Encoding is deterministic, does not depend on the memory order, and does not change its input."""
+    """Encoding is deterministic, does not depend on the memory order, and does not change its
+    input.
+    """
     tensor = activations((4, 30, 30), "float32")
     before = tensor.copy()
     first, second = codec.encode(tensor), codec.encode(np.asfortranarray(tensor))
@@ -142,7 +167,9 @@ def test_identity_is_exact_whatever_is_behind_it(name: str, dtype: str) -> None:
 def test_a_lossless_stage_changes_no_value(name: str) -> None:
     """`X+zstd` and `X+lz4` decode to the same values as X."""
     tensor = activations((1, 8, 20, 20), "float32")
-    np.testing.assert_array_equal(round_trip(CODECS[name], tensor), round_trip(CODECS[name.partition("+")[0]], tensor))
+    np.testing.assert_array_equal(
+        round_trip(CODECS[name], tensor), round_trip(CODECS[name.partition("+")[0]], tensor)
+    )
 
 
 def test_identity_copies_nothing() -> None:
@@ -150,12 +177,16 @@ def test_identity_copies_nothing() -> None:
     tensor = activations((4, 5), "float32")
     encoded = CODECS["identity"].encode(tensor)
     assert np.shares_memory(np.frombuffer(encoded.frame, np.uint8), tensor)
-    assert np.shares_memory(CODECS["identity"].decode(encoded.header, encoded.frame, make_tensor_spec(tensor)), tensor)
+    assert np.shares_memory(
+        CODECS["identity"].decode(encoded.header, encoded.frame, make_tensor_spec(tensor)), tensor
+    )
 
 
 @given(finite_arrays(("float32",)))
 def test_fp16_is_within_half_a_unit_in_the_last_place(tensor: np.ndarray) -> None:
-    """The error of fp16 is at most 2^-11 relative or 2^-25 absolute, and values out of range saturate."""
+    """The error of fp16 is at most 2^-11 relative or 2^-25 absolute, and values out of range
+    saturate.
+    """
     decoded = round_trip(CODECS["fp16"], tensor).astype(np.float64)
     due = np.clip(tensor.astype(np.float64), -65504.0, 65504.0)
     assert (np.abs(decoded - due) <= np.maximum(2.0**-11 * np.abs(due), 2.0**-25)).all()
@@ -163,10 +194,14 @@ def test_fp16_is_within_half_a_unit_in_the_last_place(tensor: np.ndarray) -> Non
 
 @given(finite_arrays(FLOATS))
 def test_int8_is_within_half_a_step_and_keeps_zero(tensor: np.ndarray) -> None:
-    """The error of int8 is at most half a quantisation step plus the dtype's rounding, and 0 stays 0."""
+    """The error of int8 is at most half a quantisation step plus the dtype's rounding, and 0 stays
+    0.
+    """
     decoded = round_trip(CODECS["int8"], tensor).astype(np.float64)
     wide = tensor.astype(np.float64)
-    step = max((wide.max(initial=0.0) - wide.min(initial=0.0)) / 255, float(np.finfo(np.float32).tiny))
+    step = max(
+        (wide.max(initial=0.0) - wide.min(initial=0.0)) / 255, float(np.finfo(np.float32).tiny)
+    )
     info = np.finfo(tensor.dtype)
     rounding = float(info.eps) * np.abs(wide) + float(info.smallest_subnormal)
     assert (np.abs(decoded - wide) <= 0.5 * step * (1.0 + 1e-4) + rounding).all()
@@ -174,7 +209,9 @@ def test_int8_is_within_half_a_step_and_keeps_zero(tensor: np.ndarray) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("density_percent", sorted(int(name[4:]) for name in LOSSY if name.startswith("topk")))
+@pytest.mark.parametrize(
+    "density_percent", sorted(int(name[4:]) for name in LOSSY if name.startswith("topk"))
+)
 @given(tensor=finite_arrays(FLOATS))
 def test_topk_keeps_the_largest_exactly(density_percent: int, tensor: np.ndarray) -> None:
     """The k = ceil(density n) largest elements are exact, and all others 0."""
@@ -184,7 +221,9 @@ def test_topk_keeps_the_largest_exactly(density_percent: int, tensor: np.ndarray
     kept = decoded != 0
     assert kept.sum() == min(k, np.count_nonzero(flat))
     np.testing.assert_array_equal(decoded[kept], flat[kept])
-    np.testing.assert_array_equal(np.sort(np.abs(decoded))[::-1][:k], np.sort(np.abs(flat))[::-1][:k])
+    np.testing.assert_array_equal(
+        np.sort(np.abs(decoded))[::-1][:k], np.sort(np.abs(flat))[::-1][:k]
+    )
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf])
@@ -206,10 +245,16 @@ HEADERS = st.builds(
     | st.builds(Sparse, num_kept=st.integers(0, 2**62)),
     compressed=st.booleans(),
 )
-SPECS = st.builds(TensorSpec, shape=st.lists(st.integers(0, 12), max_size=3).map(tuple), dtype=st.sampled_from(DTYPES))
+SPECS = st.builds(
+    TensorSpec,
+    shape=st.lists(st.integers(0, 12), max_size=3).map(tuple),
+    dtype=st.sampled_from(DTYPES),
+)
 
 
-def assert_decodes_or_is_malformed(codec: Codec, header: TensorHeader, frame: bytes, spec: TensorSpec) -> None:
+def assert_decodes_or_is_malformed(
+    codec: Codec, header: TensorHeader, frame: bytes, spec: TensorSpec
+) -> None:
     """Decoding gives a tensor of the given spec, or raises MalformedMessage."""
     try:
         decoded = codec.decode(header, frame, spec)
@@ -219,7 +264,9 @@ def assert_decodes_or_is_malformed(codec: Codec, header: TensorHeader, frame: by
 
 
 @given(st.sampled_from(list(CODECS)), HEADERS, st.binary(max_size=300), SPECS)
-def test_garbage_never_crashes(name: str, header: TensorHeader, frame: bytes, spec: TensorSpec) -> None:
+def test_garbage_never_crashes(
+    name: str, header: TensorHeader, frame: bytes, spec: TensorSpec
+) -> None:
     """Any header and bytes decode to the given spec, or raise MalformedMessage."""
     assert_decodes_or_is_malformed(CODECS[name], header, frame, spec)
 
@@ -227,12 +274,16 @@ def test_garbage_never_crashes(name: str, header: TensorHeader, frame: bytes, sp
 @given(st.sampled_from(list(CODECS)), st.data())
 def test_flipped_bits_never_crash(name: str, data: st.DataObject) -> None:
     """A frame with flipped bits decodes to its spec, or raises MalformedMessage."""
-    tensor = activations((2, 10, 12), data.draw(st.sampled_from(DTYPES)), seed=data.draw(st.integers(0, 3)))
+    tensor = activations(
+        (2, 10, 12), data.draw(st.sampled_from(DTYPES)), seed=data.draw(st.integers(0, 3))
+    )
     encoded = CODECS[name].encode(tensor)
     frame = bytearray(encoded.frame)
     for _ in range(data.draw(st.integers(1, 4))):
         frame[data.draw(st.integers(0, len(frame) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert_decodes_or_is_malformed(CODECS[name], encoded.header, bytes(frame), make_tensor_spec(tensor))
+    assert_decodes_or_is_malformed(
+        CODECS[name], encoded.header, bytes(frame), make_tensor_spec(tensor)
+    )
 
 
 @pytest.mark.slow
@@ -256,7 +307,9 @@ def test_a_decompression_bomb_is_refused(name: str, dtype: str) -> None:
     lossless = f"identity+{name.partition('+')[2]}"
     bomb = bytes(CODECS[lossless].encode(big).frame)
     due = TensorSpec(shape=(1, 32, 1024 // np.dtype(dtype).itemsize), dtype=dtype)  # type: ignore[arg-type]
-    header = msgspec.structs.replace(CODECS[name].encode(np.zeros(due.shape, dtype)).header, compressed=True)
+    header = msgspec.structs.replace(
+        CODECS[name].encode(np.zeros(due.shape, dtype)).header, compressed=True
+    )
     tracemalloc.start()
     try:
         with pytest.raises(MalformedMessage):
@@ -264,6 +317,7 @@ def test_a_decompression_bomb_is_refused(name: str, dtype: str) -> None:
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+
     assert count_raw_bytes(due) * 1000 <= big.nbytes
     assert peak_bytes <= 2 * count_raw_bytes(due) + 64 * 1024
 

@@ -21,7 +21,10 @@ STATIC = {"cloud-only", "device-only", "edge-only"}
 """Policies whose decision does not depend on the observation."""
 
 MAKERS: dict[str, Callable[[], Policy]] = {
-    **{name: lambda factory=factory: factory(*cost_models()) for name, factory in HEURISTICS.items()},  # type: ignore[misc]
+    **{
+        name: lambda factory=factory: factory(*cost_models())
+        for name, factory in HEURISTICS.items()
+    },  # type: ignore[misc]
     "learned": lambda: BundlePolicy(make_bundle()),
 }
 
@@ -30,7 +33,14 @@ _counts = st.integers(0, 10_000)
 
 
 def _nodes(*, reachable: st.SearchStrategy[bool]) -> st.SearchStrategy[NodeView]:
-    return st.builds(NodeView, backlog_s=_seconds, num_waiting=_counts, num_own=_counts, age_s=_seconds, reachable=reachable)
+    return st.builds(
+        NodeView,
+        backlog_s=_seconds,
+        num_waiting=_counts,
+        num_own=_counts,
+        age_s=_seconds,
+        reachable=reachable,
+    )
 
 
 _links = st.builds(
@@ -48,7 +58,11 @@ OBSERVATIONS = st.builds(
     deadline_s=_seconds,
     num_in_flight=_counts,
     arrival_rate_per_s=st.floats(0, 1e6),
-    nodes=st.tuples(_nodes(reachable=st.just(True)), _nodes(reachable=st.booleans()), _nodes(reachable=st.booleans())),
+    nodes=st.tuples(
+        _nodes(reachable=st.just(True)),
+        _nodes(reachable=st.booleans()),
+        _nodes(reachable=st.booleans()),
+    ),
     links=st.tuples(_links, _links),
 )
 """A strategy for arbitrary observations."""
@@ -78,7 +92,10 @@ def _needs(decision: Decision) -> tuple[bool, bool]:
 @given(observation=OBSERVATIONS)
 @settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_every_observation_gets_a_valid_decision(policy: Policy, observation: Observation) -> None:
-    """A policy returns a valid decision for any observation.  Policies that are not static use no unreachable tier."""
+    """A policy returns a valid decision for any observation.
+
+    Policies that are not static use no unreachable tier.
+    """
     everything, _ = cost_models()
     decision = policy.decide(observation)
     everything.find(decision)
@@ -91,7 +108,9 @@ def test_every_observation_gets_a_valid_decision(policy: Policy, observation: Ob
 
 
 @pytest.mark.slow
-def test_decisions_depend_on_the_seed_and_the_observations_alone(policy: Policy, observations: list[Observation]) -> None:
+def test_decisions_depend_on_the_seed_and_the_observations_alone(
+    policy: Policy, observations: list[Observation]
+) -> None:
     """The same seed and observations give the same decisions, also from another instance."""
     policy.reset(7)
     first = [policy.decide(observation) for observation in observations]
@@ -120,4 +139,6 @@ def test_random_draws_differ_between_seeds() -> None:
     first = [policy.decide(make_observation()) for _ in range(500)]
     policy.reset(2)
     assert [policy.decide(make_observation()) for _ in range(500)] != first
-    assert set(first) == set(compress(action_set.decisions, Encoder(action_set).encode_one(make_observation()).mask[0]))
+    assert set(first) == set(
+        compress(action_set.decisions, Encoder(action_set).encode_one(make_observation()).mask[0])
+    )

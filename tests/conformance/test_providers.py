@@ -27,8 +27,14 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
 
-HERE = [name for name, kind in PROVIDERS.items() if name != CPU and kind.full_name in ort.get_available_providers()]
-pytestmark = pytest.mark.skipif(not HERE, reason="this installation of ONNX Runtime has no execution provider but the CPU")
+HERE = [
+    name
+    for name, kind in PROVIDERS.items()
+    if name != CPU and kind.full_name in ort.get_available_providers()
+]
+pytestmark = pytest.mark.skipif(
+    not HERE, reason="this installation of ONNX Runtime has no execution provider but the CPU"
+)
 
 SEGMENTS = [(0, 3, None), (3, 7, 2), (0, 7, 2), (5, 5, 1)]
 
@@ -65,46 +71,69 @@ def fail(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
-def test_results_are_those_of_the_cpu(provider: str, variant: str, digits_model: Path, reference: Engine, images: np.ndarray) -> None:
+def test_results_are_those_of_the_cpu(
+    provider: str, variant: str, digits_model: Path, reference: Engine, images: np.ndarray
+) -> None:
     """Every kind of segment gives the CPU's results, alone and in batches."""
     engine = Engine(digits_model, providers=(provider,))
     for start, stop, exit in SEGMENTS:
-        rows = [reference.run(variant, 0, start, None, [image]) if start else [image] for image in images]
+        rows = [
+            reference.run(variant, 0, start, None, [image]) if start else [image]
+            for image in images
+        ]
         batch = engine.run_batch(variant, start, stop, exit, rows)
         for row, in_batch in zip(rows, batch, strict=True):
             wanted = reference.run(variant, start, stop, exit, row)
             for found in (engine.run(variant, start, stop, exit, row), in_batch):
                 for got, expected in zip(found, wanted, strict=True):
                     assert got.dtype == expected.dtype
-                    np.testing.assert_allclose(got, expected, rtol=1e-2, atol=1e-2 if expected.dtype.kind == "f" else 1)
+                    np.testing.assert_allclose(
+                        got, expected, rtol=1e-2, atol=1e-2 if expected.dtype.kind == "f" else 1
+                    )
     assert engine.list_providers() == {variant: (provider,)}
 
 
 def test_a_provider_that_fails_is_replaced(
-    provider: str, digits_model: Path, reference: Engine, images: np.ndarray, fail: Callable[[str], None], caplog: pytest.LogCaptureFixture
+    provider: str,
+    digits_model: Path,
+    reference: Engine,
+    images: np.ndarray,
+    fail: Callable[[str], None],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """If a provider fails while several threads use it, all of them get their results from the CPU, also without the model's files."""
+    """If a provider fails while several threads use it, all of them get their results from the CPU,
+    also without the model's files.
+    """
     engine, image = Engine(digits_model, providers=(provider,)), images[0]
     engine.load("fp32", 0, 7, 2)
     (wanted,) = reference.run("fp32", 0, 7, 2, [image])
     fail(provider)
     found: list[np.ndarray] = []
-    threads = [threading.Thread(target=lambda: found.extend(engine.run("fp32", 0, 7, 2, [image]))) for _ in range(4)]
+    threads = [
+        threading.Thread(target=lambda: found.extend(engine.run("fp32", 0, 7, 2, [image])))
+        for _ in range(4)
+    ]
     with caplog.at_level(logging.WARNING):
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join(60)
+
     assert len(found) == len(threads)
     for logits in found:
         np.testing.assert_array_equal(logits, wanted)
+
     assert engine.list_providers() == {"fp32": (CPU,)}
     (record,) = caplog.records
     assert f"{provider} failed, cpu replaces it: the device was lost" in record.getMessage()
 
 
 def test_a_provider_that_works_again_returns(
-    provider: str, digits_model: Path, images: np.ndarray, fail: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+    provider: str,
+    digits_model: Path,
+    images: np.ndarray,
+    fail: Callable[[str], None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It fails while it loads, and later during a request."""
     engine = Engine(digits_model, providers=(provider,))
@@ -126,7 +155,9 @@ def test_an_uncut_request_to_a_large_model_is_one_run(
     for name, num_runs in ((provider, 1), (CPU, 7)):
         engine = Engine(digits_model, providers=(name,))
         engine.load("fp32", 0, 7, 2)
-        with mock.patch.object(ort.InferenceSession, "run", autospec=True, side_effect=ort.InferenceSession.run) as run:
+        with mock.patch.object(
+            ort.InferenceSession, "run", autospec=True, side_effect=ort.InferenceSession.run
+        ) as run:
             engine.run("fp32", 0, 7, 2, [images[0]])
         assert run.call_count == num_runs
 
@@ -148,16 +179,22 @@ def test_inputs_that_fail_everywhere_replace_nothing(
 def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndarray) -> None:
     """Without an order, some provider of this host computes the right response."""
     engine = Engine(digits_model, providers=())
-    assert engine.run("fp32", 0, 7, 2, [images[0]])[0].argmax() == Engine(digits_model).run("fp32", 0, 7, 2, [images[0]])[0].argmax()
+    assert (
+        engine.run("fp32", 0, 7, 2, [images[0]])[0].argmax()
+        == Engine(digits_model).run("fp32", 0, 7, 2, [images[0]])[0].argmax()
+    )
     ((name,),) = engine.list_providers().values()
     assert name.partition(":")[0] in {*HERE, CPU}
 
 
 @pytest.mark.live
-def test_nodes_report_their_providers(provider: str, digits_model: Path, reference: Engine, images: np.ndarray) -> None:
+def test_nodes_report_their_providers(
+    provider: str, digits_model: Path, reference: Engine, images: np.ndarray
+) -> None:
     """An edge computes with the first provider that works, and its status says which one that is."""
     absent = next(name for name in PROVIDERS if name not in {*HERE, CPU})
-    topology = Topology(edge=TierConfig(providers=(absent, provider)), peer_timeout_s=30.0)  # long, for busy hosts
+    # Long, for busy hosts.
+    topology = Topology(edge=TierConfig(providers=(absent, provider)), peer_timeout_s=30.0)
     decision = Decision(model="digits-cnn", variant="fp32", cuts=(0, 7), exit=2)
     with (
         launch_nodes(topology, digits_model, preload=False) as nodes,

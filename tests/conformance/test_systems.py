@@ -69,8 +69,13 @@ def profile() -> Profile:
 
 @pytest.fixture(scope="module")
 def cost_model(profile: Profile) -> CostModel:
-    """A cost model with device-only, edge-only, cloud-only, and a decision that uses all three tiers."""
-    decisions = [Decision(model="digits-cnn", variant="int8", cuts=cuts, exit=2) for cuts in ((7, 7), (0, 7), (0, 0), (2, 5))]
+    """A cost model with device-only, edge-only, cloud-only, and a decision that uses all three
+    tiers.
+    """
+    decisions = [
+        Decision(model="digits-cnn", variant="int8", cuts=cuts, exit=2)
+        for cuts in ((7, 7), (0, 7), (0, 0), (2, 5))
+    ]
     return build_cost_model(profile, busy_scenario(NUM_REQUESTS), decisions)
 
 
@@ -89,8 +94,13 @@ def system(request: pytest.FixtureRequest, profile: Profile) -> Iterator[System]
     made.close()
 
 
-def run_episode(system: System, cost_model: CostModel, seed: int = SEED) -> tuple[list[Observation], list[Outcome], dict[int, Decision]]:
-    """Run an episode with all decisions in turn.  Returns the observations, the outcomes, and the decisions by request id."""
+def run_episode(
+    system: System, cost_model: CostModel, seed: int = SEED
+) -> tuple[list[Observation], list[Outcome], dict[int, Decision]]:
+    """Run an episode with all decisions in turn.
+
+    Returns the observations, the outcomes, and the decisions by request id.
+    """
     step: SystemStep = system.reset(seed)
     observed, outcomes, decided = [], list(step.outcomes), {}
     while step.observation is not None:
@@ -124,7 +134,8 @@ def test_outcomes_have_their_decisions(system: System, cost_model: CostModel) ->
     _, outcomes, decided = run_episode(system, cost_model)
     by_controller = [outcome for outcome in outcomes if outcome.decided_by == "controller"]
     stalled = isinstance(system, LiveSystem) and is_disturbed(meter.fraction())
-    assert len(by_controller) >= (1 if stalled else 30)  # with steal time, the device decides requests for which the test was too late
+    # With steal time, the device decides requests for which the test was too late.
+    assert len(by_controller) >= (1 if stalled else 30)
     for outcome in by_controller:
         assert outcome.decision == decided[outcome.request_id]
 
@@ -147,9 +158,16 @@ def test_breakdowns_tile_the_latency(episode: Episode) -> None:
 
 
 def test_outcomes_show_the_used_resources(episode: Episode) -> None:
-    """Bytes, compute times, leakage and energy are positive exactly for the links and tiers that a decision uses."""
+    """Bytes, compute times, leakage and energy are positive exactly for the links and tiers that a
+    decision uses.
+    """
     _, _, outcomes = episode
-    for outcome in [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decided_by == "controller"]:  # no hedges
+    # No hedges.
+    for outcome in [
+        outcome
+        for outcome in outcomes
+        if outcome.status == "ok" and outcome.decided_by == "controller"
+    ]:
         assert outcome.decision is not None
         p, q = outcome.decision.cuts
         assert (outcome.link_bytes[0] > 0, outcome.link_bytes[1] > 0) == (p < 7, q < 7)
@@ -160,16 +178,25 @@ def test_outcomes_show_the_used_resources(episode: Episode) -> None:
 
 @pytest.mark.long
 def test_the_same_seed_is_the_same_workload(system: System, cost_model: CostModel) -> None:
-    """The same seed gives about the same arrival times, and another seed gives others.  A busy host may delay one of the episodes."""
+    """The same seed gives about the same arrival times, and another seed gives others.
+
+    A busy host may delay one of the episodes.
+    """
     meter = StealMeter()
     *alike, other = (
-        {one.request_id: one.at_s for one in run_episode(system, cost_model, seed)[0]} for seed in (SEED, SEED, SEED, OTHER_SEED)
+        {one.request_id: one.at_s for one in run_episode(system, cost_model, seed)[0]}
+        for seed in (SEED, SEED, SEED, OTHER_SEED)
     )
     if is_disturbed(steal := meter.fraction()):
-        pytest.skip(f"this machine's host took {steal:.0%} of its processor time away: when requests ask says nothing of the workload")
+        pytest.skip(
+            f"this machine's host took {steal:.0%} of its processor time away: when requests ask"
+            " says nothing of the workload"
+        )
 
     def measure_distance_s(these: dict[int, float], those: dict[int, float]) -> float:
-        return statistics.median(abs(these[index] - those[index]) for index in these.keys() & those.keys())
+        return statistics.median(
+            abs(these[index] - those[index]) for index in these.keys() & those.keys()
+        )
 
     same = min(measure_distance_s(*pair) for pair in itertools.combinations(alike, 2))
     assert same < measure_distance_s(alike[-1], other) / 4
@@ -193,7 +220,10 @@ def test_rewards_sum_to_costs(system: System, cost_model: CostModel) -> None:
         over = terminated or truncated
         total += reward - info["reward_terms"]["slow_agent"]  # a busy host may delay a decision
         outcomes += env.outcomes
+
     assert terminated
     assert not truncated
     assert len(outcomes) == NUM_REQUESTS
-    assert total == pytest.approx(-sum(compute_cost(env.objective, outcome) for outcome in outcomes))
+    assert total == pytest.approx(
+        -sum(compute_cost(env.objective, outcome) for outcome in outcomes)
+    )

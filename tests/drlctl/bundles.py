@@ -28,14 +28,18 @@ def make_cost_model(model: str = "digits-cnn") -> CostModel:
     """A cost model with 64 of the valid decisions, device-only of the full model among them."""
     scenario = msgspec.structs.replace(make_scenario(), model=model)
     every = build_cost_model(make_profile(scenario), scenario)
-    stays = [decision for decision, num_bytes in zip(every.decisions, every.uplink_bytes, strict=True) if num_bytes == 0]
+    stays = [
+        decision
+        for decision, num_bytes in zip(every.decisions, every.uplink_bytes, strict=True)
+        if num_bytes == 0
+    ]
     leaves = [decision for decision in every.decisions if decision not in stays]
     picked = np.linspace(0, len(leaves) - 1, NUM_DECISIONS - len(stays)).astype(int)
     return every.restrict([*stays, *(leaves[index] for index in picked)])
 
 
 def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float = 0.1) -> Bundle:
-    """A bundle with random weights of size `scale`.  `save_bundle` fills in its digests."""
+    """A bundle with random weights of size `scale`. `save_bundle` fills in its digests."""
     cost_model = cost_model or make_cost_model()
     shape = NetworkShape(
         state_size=len(list_state_fields(cost_model)),
@@ -45,14 +49,19 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     of_taus = None
     if cost_model.job is not None:
         of_taus = msgspec.structs.replace(shape, candidate_size=len(TAU_FIELDS))
+
     sizes = shape.list_tensor_shapes()
     if of_taus is not None:
         sizes |= {TAU_PREFIX + name: size for name, size in of_taus.list_tensor_shapes().items()}
+
     rng = np.random.default_rng(seed)
-    arrays = {name: (scale * rng.standard_normal(size)).astype(np.float32) for name, size in sizes.items()}
+    arrays = {
+        name: (scale * rng.standard_normal(size)).astype(np.float32) for name, size in sizes.items()
+    }
     for name in sizes:
         if name.endswith("output_bias"):
             arrays[name][0] += 5  # mostly the cheapest decision, and the first tau
+
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
@@ -61,7 +70,13 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256=hashlib.sha256(b"").hexdigest(),
-        provenance=Provenance(scenario="congested", seed=seed, timesteps=0, profile_digest="", created_at="2026-01-01T00:00:00+00:00"),
+        provenance=Provenance(
+            scenario="congested",
+            seed=seed,
+            timesteps=0,
+            profile_digest="",
+            created_at="2026-01-01T00:00:00+00:00",
+        ),
     )
     return Bundle(manifest=manifest, arrays=arrays)
 

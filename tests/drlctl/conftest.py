@@ -51,14 +51,18 @@ def running(bundle_path: Path) -> Iterator[DaemonProcess]:
 class RunHere(Protocol):
     """Runs `drlctl ARGUMENTS...` in this process, which is much faster than a new one."""
 
-    def __call__(self, *arguments: str, cwd: Path, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]: ...
+    def __call__(
+        self, *arguments: str, cwd: Path, env: dict[str, str] | None = None
+    ) -> subprocess.CompletedProcess[str]: ...
 
 
 @pytest.fixture
 def run_here(monkeypatch: pytest.MonkeyPatch) -> Iterator[RunHere]:
     before, handler = set(sys.modules), signal.getsignal(signal.SIGTERM)
 
-    def run(*arguments: str, cwd: Path, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+    def run(
+        *arguments: str, cwd: Path, env: dict[str, str] | None = None
+    ) -> subprocess.CompletedProcess[str]:
         monkeypatch.chdir(cwd)
         monkeypatch.setattr(sys, "path", [*sys.path])
         for name, value in (env or {}).items():

@@ -76,12 +76,20 @@ RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 def make_pair(varied_share: float = 0.0) -> ProfiledScenario:
     """By default without varied episodes, so that another link is drift.
 
-    Its bursts are tiny and so dense that no load is drift, because a real daemon gets the harness's requests as fast as they are computed.
+    Its bursts are tiny and so dense that no load is drift, because a real daemon gets the harness's
+    requests as fast as they are computed.
     """
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=RATE_BYTES_PER_S), delay_s=DELAY_S)
     wan = LinkConfig(rate=ConstantRate(bytes_per_s=2_500_000), delay_s=0.0275)
-    scenario = Scenario(name="congested", topology=Topology(uplink=uplink, wan=wan), training=TrainingConfig(varied_share=varied_share))
-    scenario = replace(scenario, workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3e6, burst_s=1e-6))
+    scenario = Scenario(
+        name="congested",
+        topology=Topology(uplink=uplink, wan=wan),
+        training=TrainingConfig(varied_share=varied_share),
+    )
+    scenario = replace(
+        scenario,
+        workload=replace(scenario.workload, num_requests=30, burst_rate_per_s=3e6, burst_s=1e-6),
+    )
     return ProfiledScenario(scenario, make_profile(scenario))
 
 
@@ -91,7 +99,9 @@ def true_model() -> CostModel:
 
 
 def heuristic_bundle(
-    cost_model: CostModel | None = None, made_at: str = "2020-01-01T00:00:00+00:00", scenario: str = "congested"
+    cost_model: CostModel | None = None,
+    made_at: str = "2020-01-01T00:00:00+00:00",
+    scenario: str = "congested",
 ) -> Bundle:
     """A bundle that decides as the queue price."""
     bundle = make_bundle(cost_model=cost_model or true_model(), scale=0.0)
@@ -106,7 +116,7 @@ MODELS = HostedModels([replace(tiny_manifest(), model="digits-cnn")]).in_use
 
 
 def released(bundle: Bundle, version: str = "", policy_spec: str = "") -> LoadedRelease:
-    """The bundle in a new release.  `version`: of its model; empty for a release without models."""
+    """The bundle in a new release. `version`: of its model; empty for a release without models."""
 
     def keep(data: bytes) -> StoredFile:
         FILES[sha256 := hashlib.sha256(data).hexdigest()] = data
@@ -118,7 +128,9 @@ def released(bundle: Bundle, version: str = "", policy_spec: str = "") -> Loaded
     models = (ReleasedModel(model=name, version=version, manifest=keep(b"")),) if version else ()
     stored = ReleasedPolicy(digest=digest, files=tuple(map(keep, files)), policy_spec=policy_spec)
     release = Release(number=next(_NUMBERS), models=models, policies={name: stored})
-    return LoadedRelease(StoredRelease(release, keep(write_release(release, OwnKey(bytes(32))))), {name: policy})
+    return LoadedRelease(
+        StoredRelease(release, keep(write_release(release, OwnKey(bytes(32))))), {name: policy}
+    )
 
 
 def digest_of(loaded: LoadedRelease) -> str:
@@ -131,7 +143,10 @@ Exchange = Callable[[Message, float], list[tuple[Message, Payload]]]
 
 @dataclass
 class Harness:
-    """Has 20 requests a second, and sends a report after each five.  It follows rollouts with the device's own code."""
+    """Has 20 requests a second, and sends a report after each five.
+
+    It follows rollouts with the device's own code.
+    """
 
     exchange: Exchange
     slowdowns: dict[str, float] = field(default_factory=dict)
@@ -144,7 +159,9 @@ class Harness:
     num_links: int = 2
     """1 for a system without a cloud."""
     number: int = 0
-    releases: Releases = field(default_factory=lambda: Releases(make_device().node, HeldRelease(None, MODELS)))
+    releases: Releases = field(
+        default_factory=lambda: Releases(make_device().node, HeldRelease(None, MODELS))
+    )
     _rollouts: list[Rollout] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -159,9 +176,16 @@ class Harness:
         rate = RATE_BYTES_PER_S / self.slowdowns.get("uplink", 1.0)
         seen = make_observation(uplink__rate_bytes_per_s=rate, uplink__delay_s=DELAY_S)
         nodes = tuple(NodeTelemetry(tier=tier) for tier in self.tiers)
-        empty = DeviceReport(name=self.name, emulated=False, nodes=nodes, links=seen.links[: self.num_links], ended=())
+        empty = DeviceReport(
+            name=self.name,
+            emulated=False,
+            nodes=nodes,
+            links=seen.links[: self.num_links],
+            ended=(),
+        )
         if not self.number:
             self._send(empty)
+
         for _ in range(round(seconds * 4)):
             ended, origins = zip(*(self._request(seen) for _ in range(5)), strict=True)
             report = replace(empty, ended=ended, origins=origins, release=self.releases.view)
@@ -186,18 +210,37 @@ class Harness:
         return data
 
     def _perform(self, instructions: list[Instruction]) -> None:
-        for ref in (instruction.ref for instruction in instructions if isinstance(instruction, LoadRelease)):
+        for ref in (
+            instruction.ref for instruction in instructions if isinstance(instruction, LoadRelease)
+        ):
             stored = read_release(self._fetch(ref.sha256, ref.num_bytes)).policies["digits-cnn"]
-            policy = open_policy(stored.policy_spec, [self._fetch(file.sha256, file.num_bytes) for file in stored.files])
-            policy_spec = NamedPolicy(policy.policy_spec, policy.cost_model, policy.cost_model) if policy.policy_spec else None
+            policy = open_policy(
+                stored.policy_spec,
+                [self._fetch(file.sha256, file.num_bytes) for file in stored.files],
+            )
+            policy_spec = (
+                NamedPolicy(policy.policy_spec, policy.cost_model, policy.cost_model)
+                if policy.policy_spec
+                else None
+            )
             policies = {"digits-cnn": RunningPolicy(policy, ref.max_drift, policy_spec)}
-            self._perform(self.releases.on_loaded(ReleaseLoaded(ref=ref, policies=policies, at_s=self.now_s), MODELS))
+            self._perform(
+                self.releases.on_loaded(
+                    ReleaseLoaded(ref=ref, policies=policies, at_s=self.now_s), MODELS
+                )
+            )
 
     def _decide(self, seen: Observation) -> tuple[Decision, DecidedBy, DecisionOrigin]:
         assigned = self.policies.assign(seen.model, "")
         decision, reason, _ = assigned.policy.decide(seen)
-        origin = DecisionOrigin(observation=seen, reason=reason, digest=assigned.policy.digest, turn=assigned.turn)
-        return decision or assigned.policy.fallback(seen), "policy" if reason == "policy" else "fallback", origin
+        origin = DecisionOrigin(
+            observation=seen, reason=reason, digest=assigned.policy.digest, turn=assigned.turn
+        )
+        return (
+            decision or assigned.policy.fallback(seen),
+            "policy" if reason == "policy" else "fallback",
+            origin,
+        )
 
     def _request(self, seen: Observation) -> tuple[Ended, DecisionOrigin]:
         self.number += 1
@@ -207,8 +250,13 @@ class Harness:
         sizes = (int(model.uplink_bytes[index]), int(model.wan_bytes[index]))
         parts = Breakdown(
             decision_s=model.overheads.base_s,
-            compute_s=tuple(getattr(model, f"{tier}_s")[index] * self.slowdowns.get(tier, 1.0) for tier in TIERS),
-            transfer_s=tuple(size and 2 * way.delay_s + size / way.rate_bytes_per_s for size, way in zip(sizes, seen.links, strict=True)),
+            compute_s=tuple(
+                getattr(model, f"{tier}_s")[index] * self.slowdowns.get(tier, 1.0) for tier in TIERS
+            ),
+            transfer_s=tuple(
+                size and 2 * way.delay_s + size / way.rate_bytes_per_s
+                for size, way in zip(sizes, seen.links, strict=True)
+            ),
         )
         outcome = Outcome(
             request_id=0,
@@ -221,11 +269,15 @@ class Harness:
             link_bytes=sizes,
         )
         if parts.total_s() <= seen.deadline_s:
-            outcome = replace(outcome, status="ok", latency_s=parts.total_s(), breakdown=parts, exit=decision.exit)
+            outcome = replace(
+                outcome, status="ok", latency_s=parts.total_s(), breakdown=parts, exit=decision.exit
+            )
         return summarise_outcome(self.number, outcome), origin
 
 
-def supervised(max_drift: float = 2.0, recorder: Recorder | None = None) -> tuple[Supervisor, Harness]:
+def supervised(
+    max_drift: float = 2.0, recorder: Recorder | None = None
+) -> tuple[Supervisor, Harness]:
     supervisor = Supervisor(released(heuristic_bundle()), Metrics(lambda: True), recorder=recorder)
     supervisor.loaded.scenario = parse_site_config(f"site.max_drift = {max_drift}")
     return supervisor, device_of(supervisor, b"first")
@@ -255,11 +307,18 @@ def device_on(asker: Asker) -> Harness:
             while isinstance(responses[-1][0], Rollout):
                 responses.append(asker.receive_sealed())
             return responses
+
         asker.send(to_frames(Ping(sequence=1)))
-        return list(itertools.takewhile(lambda response: not isinstance(response[0], Pong), iter(asker.receive_sealed, None)))
+        return list(
+            itertools.takewhile(
+                lambda response: not isinstance(response[0], Pong), iter(asker.receive_sealed, None)
+            )
+        )
 
     return Harness(exchange)
 
 
 def share_on(place: str, ended: list[Ended]) -> float:
-    return sum(describe_placement(each.decision, true_model().exit_ends) == place for each in ended) / len(ended)
+    return sum(
+        describe_placement(each.decision, true_model().exit_ends) == place for each in ended
+    ) / len(ended)

@@ -36,12 +36,23 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "error"}
 
 
 def run_cli(
-    *arguments: str, env: dict[str, str] | None = None, timeout_s: float = 60.0, cwd: Path | None = None
+    *arguments: str,
+    env: dict[str, str] | None = None,
+    timeout_s: float = 60.0,
+    cwd: Path | None = None,
 ) -> subprocess.CompletedProcess[str]:
     """Run `drlctl ARGUMENTS...` and wait for its end."""
     command = [sys.executable, "-m", "drlctl", *arguments]
     environment = {**ENVIRONMENT, **(env or {})}
-    return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, env=environment, check=False, cwd=cwd)
+    return subprocess.run(
+        command,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        env=environment,
+        check=False,
+        cwd=cwd,
+    )
 
 
 def until(condition: Callable[[], bool], limit_s: float = RESPONSE_LIMIT_S) -> None:
@@ -60,16 +71,32 @@ def page(url: str | urllib.request.Request) -> tuple[int, str]:
 
 
 class DaemonProcess:
-    """`drlctl serve` as a child process.  Its pages are open, as in `drlctl up`."""
+    """`drlctl serve` as a child process. Its pages are open, as in `drlctl up`."""
 
     def __init__(self, site: Path, *arguments: object) -> None:
         prepare_site(site, f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
         with edit_members(site) as members:
             members.has_open_pages = True
+
         self.site = site
         self.keys = str(site / "keys")
-        command = [sys.executable, "-m", "drlctl", "serve", "--site", str(site), "--exit-with-parent", *map(str, arguments)]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT)
+        command = [
+            sys.executable,
+            "-m",
+            "drlctl",
+            "serve",
+            "--site",
+            str(site),
+            "--exit-with-parent",
+            *map(str, arguments),
+        ]
+        self.process = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=ENVIRONMENT,
+        )
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, self.stderr()
@@ -95,7 +122,9 @@ class DaemonProcess:
 
     def metric(self, sample: str) -> float:
         """Value of a metric, 0 if it is missing."""
-        lines = [line for line in self.page("/metrics")[1].splitlines() if line.startswith(sample + " ")]
+        lines = [
+            line for line in self.page("/metrics")[1].splitlines() if line.startswith(sample + " ")
+        ]
         return float(lines[0].rpartition(" ")[2]) if lines else 0.0
 
     def close(self) -> None:
@@ -130,7 +159,7 @@ class Asker:
         until(lambda: self.dealer.send(frames))
 
     def receive(self, limit_s: float = RESPONSE_LIMIT_S) -> Message:
-        """The next message.  Fails if none arrives in time."""
+        """The next message. Fails if none arrives in time."""
         message = self.receive_or_none(limit_s)
         assert message is not None, "no response in time"
         return message
@@ -165,16 +194,33 @@ def asker(address: str, keys: str = "") -> Iterator[Asker]:
 
 
 class Up:
-    """`drlctl up` as a child process, in a folder with modules that have the names of drlctl's and the standard library's."""
+    """`drlctl up` as a child process, in a folder with modules that have the names of drlctl's and
+    the standard library's.
+    """
 
     def __init__(self, home: Path, *arguments: object) -> None:
-        command = [sys.executable, "-P", "-m", "drlctl", "up", "--logs", str(home / "logs"), *map(str, arguments)]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "drlctl",
+            "up",
+            "--logs",
+            str(home / "logs"),
+            *map(str, arguments),
+        ]
         project = home / "project"
         for name in ("agents", "drlctl", "envs", "random", "runtime"):
             (project / name).mkdir(parents=True, exist_ok=True)
-            (project / name / "__init__.py").write_text("raise ImportError('this is not what drlctl imports')")
-        environment = ENVIRONMENT | {"DRLCTL_CACHE": str(get_cache_dir())}  # which a test may have set
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, cwd=project)
+            (project / name / "__init__.py").write_text(
+                "raise ImportError('this is not what drlctl imports')"
+            )
+
+        # Which a test may have set.
+        environment = ENVIRONMENT | {"DRLCTL_CACHE": str(get_cache_dir())}
+        self.process = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, cwd=project
+        )
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, self.process.communicate()[1].decode()
@@ -183,8 +229,12 @@ class Up:
 
     def read_snapshot(self) -> Any:
         """What the dashboard shows."""
-        with urllib.request.urlopen(self.ready["page"] + "/events", timeout=RESPONSE_LIMIT_S) as stream:
-            return json.loads(next(line for line in stream if line.startswith(b"data:")).removeprefix(b"data:"))
+        with urllib.request.urlopen(
+            self.ready["page"] + "/events", timeout=RESPONSE_LIMIT_S
+        ) as stream:
+            return json.loads(
+                next(line for line in stream if line.startswith(b"data:")).removeprefix(b"data:")
+            )
 
 
 @contextlib.contextmanager
@@ -200,7 +250,7 @@ def use_home(home: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def up(home: Path, *arguments: object) -> Iterator[Up]:
-    """Run `drlctl up`.  Clients and commands find it without an address."""
+    """Run `drlctl up`. Clients and commands find it without an address."""
     with use_home(home):
         running = Up(home, *arguments)
         try:
@@ -211,12 +261,25 @@ def up(home: Path, *arguments: object) -> Iterator[Up]:
 
 
 @contextlib.contextmanager
-def run_joined(controller: DaemonProcess, tier: str, *options: str, program: tuple[str, ...] = ("-m", "drlctl")) -> Iterator[Process]:
+def run_joined(
+    controller: DaemonProcess, tier: str, *options: str, program: tuple[str, ...] = ("-m", "drlctl")
+) -> Iterator[Process]:
     """Run `drlctl join` with a new token."""
     token, _ = issue_token(controller.site, tier, 3600.0)
     with tempfile.TemporaryDirectory() as folder:
-        own = ["--folder", folder, "--name", tier, "--listen", f"tcp://127.0.0.1:{find_free_port()}", "--http", ""]
-        process = Process([sys.executable, *program, "join", token, "--exit-with-parent", *own, *options], tier)
+        own = [
+            "--folder",
+            folder,
+            "--name",
+            tier,
+            "--listen",
+            f"tcp://127.0.0.1:{find_free_port()}",
+            "--http",
+            "",
+        ]
+        process = Process(
+            [sys.executable, *program, "join", token, "--exit-with-parent", *own, *options], tier
+        )
         try:
             yield process
         finally:

@@ -17,7 +17,12 @@ import pytest
 import typer
 
 from drlctl.cli import GROUPS, app
-from drlctl.console.completion import complete_bundle, complete_model, complete_policy, complete_scenario
+from drlctl.console.completion import (
+    complete_bundle,
+    complete_model,
+    complete_policy,
+    complete_scenario,
+)
 from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.envs.scenario import list_shipped_scenarios
 from drlctl.runtime import errors
@@ -53,7 +58,9 @@ def test_every_command_has_help(command: str, run_here: RunHere, tmp_path: Path)
     assert "...\n" not in shown.stdout.partition("Commands:")[2]
     for line in shown.stdout.splitlines():
         option = re.match(r"  (-\S+.*?)(  +(.*))?$", line)
-        assert option is None or option[3] or len(option[1]) > 20, f"{command}: no help for {line!r}"
+        assert option is None or option[3] or len(option[1]) > 20, (
+            f"{command}: no help for {line!r}"
+        )
 
 
 def options_of(group: Any, path: str = "drlctl") -> Iterator[tuple[str, Any]]:
@@ -62,25 +69,42 @@ def options_of(group: Any, path: str = "drlctl") -> Iterator[tuple[str, Any]]:
         if hasattr(command, "commands"):
             yield from options_of(command, f"{path} {name}")
         else:
-            yield from ((f"{path} {name} {option.opts[0]}", option) for option in command.params if option.opts[0].startswith("-"))
+            yield from (
+                (f"{path} {name} {option.opts[0]}", option)
+                for option in command.params
+                if option.opts[0].startswith("-")
+            )
 
 
 def test_every_option_has_a_sentence_and_a_default() -> None:
     """Flags are off by default, and a required option has none."""
-    options = [(name, option) for name, option in options_of(typer.main.get_command(app)) if name.split()[-1] != "--help"]
+    options = [
+        (name, option)
+        for name, option in options_of(typer.main.get_command(app))
+        if name.split()[-1] != "--help"
+    ]
     assert len(options) > 100
     for name, option in options:
         assert option.help, name
-        assert option.help[0].isupper() or option.help[0] in "`/" or option.help.split(",")[0].islower(), name
+        assert (
+            option.help[0].isupper()
+            or option.help[0] in "`/"
+            or option.help.split(",")[0].islower()
+        ), name
         assert option.help.endswith("."), name
-        assert option.is_flag or option.required or option.default not in (None, "", ()) or "[default: " in option.help, name
+        assert (
+            option.is_flag
+            or option.required
+            or option.default not in (None, "", ())
+            or "[default: " in option.help
+        ), name
 
 
 def test_help_loads_nothing_heavy() -> None:
     """Printing the help imports no large package."""
     code = (
-        "import sys, drlctl.cli; "
-        "print([name for name in ('numpy', 'gymnasium', 'torch', 'zmq', 'rich', 'PIL', 'onnxruntime', 'psutil') if name in sys.modules])"
+        "import sys, drlctl.cli; print([name for name in ('numpy', 'gymnasium', 'torch', 'zmq',"
+        " 'rich', 'PIL', 'onnxruntime', 'psutil') if name in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
@@ -88,7 +112,11 @@ def test_help_loads_nothing_heavy() -> None:
 
 def test_every_error_has_a_documented_exit_code() -> None:
     """The exit codes of all error classes are documented."""
-    kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.DrlctlError)]
+    kinds = [
+        kind
+        for kind in vars(errors).values()
+        if isinstance(kind, type) and issubclass(kind, errors.DrlctlError)
+    ]
     assert {kind.exit_code for kind in kinds} <= set(EXIT_CODES)
 
 
@@ -121,15 +149,29 @@ IN_A_PROCESS = {"bad scenario", "bad bundle", "nobody there", "no such option"}
 """One case of each exit code runs in a process of its own."""
 
 
-@pytest.mark.parametrize("what", [pytest.param(what, marks=pytest.mark.long) if what in IN_A_PROCESS else what for what in CASES])
+@pytest.mark.parametrize(
+    "what",
+    [
+        pytest.param(what, marks=pytest.mark.long) if what in IN_A_PROCESS else what
+        for what in CASES
+    ],
+)
 def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunHere) -> None:
-    """An error gives its exit code and a message on stderr, without a traceback, and nothing on stdout."""
+    """An error gives its exit code and a message on stderr, without a traceback, and nothing on
+    stdout.
+    """
     bad_scenario = tmp_path / "bad.toml"
     bad_scenario.write_text('name = "bad"\nspeed = 3\n')
     bad_bundle = tmp_path / "bad-bundle"
     bad_bundle.mkdir()
     (bad_bundle / "manifest.json").write_text("{}")
-    places = {"tmp": tmp_path, "bad_scenario": bad_scenario, "bad_bundle": bad_bundle, "bundle": bundle_path, "image": tmp_path / "x.png"}
+    places = {
+        "tmp": tmp_path,
+        "bad_scenario": bad_scenario,
+        "bad_bundle": bad_bundle,
+        "bundle": bundle_path,
+        "image": tmp_path / "x.png",
+    }
     code, arguments = CASES[what]
     given = [argument.format(**places) for argument in arguments]
     done = run_cli(*given) if what in IN_A_PROCESS else run_here(*given, cwd=tmp_path)
@@ -142,7 +184,13 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("up", "celular"), "unknown scenario 'celular'; did you mean 'cellular'? There is aggregation, calm, cellular, "),
+        (
+            ("up", "celular"),
+            (
+                "unknown scenario 'celular'; did you mean 'cellular'? There is aggregation, calm,"
+                " cellular, "
+            ),
+        ),
         (
             ("study", "techniques", "--technique", "erly exit"),
             "unknown technique 'erly exit'; did you mean 'early exit'? There is partition, ",
@@ -153,13 +201,17 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
         (("models", "build", "resnt", "--data", "digits"), "did you mean 'resnet'? There is "),
     ],
 )
-def test_a_wrong_name_is_answered_with_the_right_one(arguments: tuple[str, ...], said: str, tmp_path: Path, run_here: RunHere) -> None:
+def test_a_wrong_name_is_answered_with_the_right_one(
+    arguments: tuple[str, ...], said: str, tmp_path: Path, run_here: RunHere
+) -> None:
     """And with all that are allowed, before a node is started."""
     assert said in run_here(*arguments, cwd=tmp_path).stderr
 
 
 def test_training_keeps_earlier_results(tmp_path: Path, run_here: RunHere) -> None:
-    """A new training gets another folder, unless it may replace the result; the next complaint is about the profile."""
+    """A new training gets another folder, unless it may replace the result; the next complaint is
+    about the profile.
+    """
     (tmp_path / "runs" / "train" / "bundle").mkdir(parents=True)
     for options, said in (
         ((), "goes to runs/train-2"),
@@ -171,7 +223,9 @@ def test_training_keeps_earlier_results(tmp_path: Path, run_here: RunHere) -> No
         assert done.returncode == (2 if "--resume" in options else 65)
 
 
-def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_completion_has_all_names(
+    tmp_path: Path, bundle_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Scenarios, policies, models, and the bundles below runs/."""
     monkeypatch.chdir(tmp_path)
     shutil.copytree(bundle_path, tmp_path / "runs" / "train" / "bundle")
@@ -179,15 +233,28 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     assert complete_scenario("") == [*list_shipped_scenarios(), "mine.toml"]
     assert complete_policy("le") == ["learned"]
     assert "greedy" in complete_policy("")
-    assert complete_model("digits") == ["digits-cnn", "digits-compact", "digits-mlp", "digits-pretrained"]
+    assert complete_model("digits") == [
+        "digits-cnn",
+        "digits-compact",
+        "digits-mlp",
+        "digits-pretrained",
+    ]
     assert complete_bundle("") == ["runs/train/bundle"]
 
 
 def test_a_shell_completes_without_torch() -> None:
     """As bash asks for it."""
-    asked = {"_DRLCTL_COMPLETE": "complete_bash", "COMP_WORDS": "drlctl evaluate --policy gr", "COMP_CWORD": "3"}
+    asked = {
+        "_DRLCTL_COMPLETE": "complete_bash",
+        "COMP_WORDS": "drlctl evaluate --policy gr",
+        "COMP_CWORD": "3",
+    }
     done = subprocess.run(
-        [sys.executable, "-X", "importtime", "-m", "drlctl"], env={**ENVIRONMENT, **asked}, capture_output=True, text=True, check=False
+        [sys.executable, "-X", "importtime", "-m", "drlctl"],
+        env={**ENVIRONMENT, **asked},
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.stdout.split() == ["greedy"]
     assert not re.search(r"\| +(torch|gymnasium|onnxruntime)$", done.stderr, re.MULTILINE)
@@ -208,13 +275,17 @@ def test_an_evaluation_says_what_is_not_simulated(tmp_path: Path, run_here: RunH
     path = tmp_path / "batches.toml"
     keys = ('name = "batches"', 'codecs = ["int8"]', "[topology.edge.batching]", "max_batch = 4")
     path.write_text("\n".join(keys))
-    output = run_here("evaluate", str(path), "--profile", str(tmp_path / "none.json"), cwd=tmp_path).stderr
+    output = run_here(
+        "evaluate", str(path), "--profile", str(tmp_path / "none.json"), cwd=tmp_path
+    ).stderr
     assert "edge.batching" not in output
     assert "not modelled by the simulator: codecs" in output
 
 
 @pytest.mark.parametrize("option", ["--episodes=5", "--ray=auto"])
-def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(option: str, run_here: RunHere, tmp_path: Path) -> None:
+def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(
+    option: str, run_here: RunHere, tmp_path: Path
+) -> None:
     done = run_here("evaluate", option, cwd=tmp_path)
     assert done.returncode == 2
     assert "need --simulated" in done.stderr
@@ -226,7 +297,9 @@ def test_doctor_as_json() -> None:
     report = json.loads(done.stdout)
     assert done.returncode == (0 if report["fit"] else 1)
     assert {check["verdict"] for check in report["checks"]} <= {"ok", "warn", "fail"}
-    assert {"python", "packages", "extra report", "loopback", "cache"} <= {check["name"] for check in report["checks"]}
+    assert {"python", "packages", "extra report", "loopback", "cache"} <= {
+        check["name"] for check in report["checks"]
+    }
 
 
 def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path, run_here: RunHere) -> None:
@@ -237,7 +310,9 @@ def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path, run_here:
     assert "fail: cache: set DRLCTL_CACHE" in done.stdout
 
 
-def test_doctor_counts_builds_of_a_model(digits_model: Path, tmp_path: Path, run_here: RunHere) -> None:
+def test_doctor_counts_builds_of_a_model(
+    digits_model: Path, tmp_path: Path, run_here: RunHere
+) -> None:
     """`doctor` prints one line for a model with several builds."""
     for number in range(2):
         shutil.copytree(digits_model, tmp_path / "models" / f"{digits_model.name}-{number}")
@@ -262,11 +337,15 @@ def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT
+    ) as process:
         writer = pipe.open("w")  # opens when the command reads the scenario, which then blocks
         process.send_signal(signal.SIGINT)
-        writer.close()  # Python handles a signal that arrives just before a read only when that read ends
+        # Python handles a signal that arrives just before a read only when that read ends.
+        writer.close()
         _, stderr = process.communicate(timeout=30)
+
     assert process.returncode == 130
     assert stderr.decode().strip() == "interrupted"
 
@@ -276,11 +355,15 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT
+    ) as process:
         writer = pipe.open("w")
         process.send_signal(signal.SIGTERM)
-        writer.close()  # Python handles a signal that arrives just before a read only when that read ends
+        # Python handles a signal that arrives just before a read only when that read ends.
+        writer.close()
         _, stderr = process.communicate(timeout=30)
+
     assert process.returncode == 143
     assert stderr.decode().strip() == "ended by SIGTERM"
 
@@ -288,7 +371,9 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
 def test_a_reader_that_leaves_is_no_error() -> None:
     """`drlctl models list | head -1` prints no message about the closed pipe."""
     command = [sys.executable, "-m", "drlctl", "models", "list"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT, text=True) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT, text=True
+    ) as process:
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdout.close()

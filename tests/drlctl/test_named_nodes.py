@@ -8,7 +8,10 @@ import pytest
 
 from tests.drlctl.conftest import RunHere
 
-SITE = 'extends = "calm"\n[topology.devices.camera]\ncount = 2\nedges = ["rack"]\n[topology.edges.rack]\n[topology.edges.pi]\n'
+SITE = (
+    'extends = "calm"\n[topology.devices.camera]\ncount = 2\nedges = ["rack"]\n'
+    "[topology.edges.rack]\n[topology.edges.pi]\n"
+)
 
 
 @pytest.mark.parametrize(
@@ -20,6 +23,8 @@ SITE = 'extends = "calm"\n[topology.devices.camera]\ncount = 2\nedges = ["rack"]
         ("fit site.toml --clients 2", "pi is no device's home edge"),
     ],
 )
-def test_named_nodes_are_not_ignored(run_here: RunHere, tmp_path: Path, arguments: str, reason: str) -> None:
+def test_named_nodes_are_not_ignored(
+    run_here: RunHere, tmp_path: Path, arguments: str, reason: str
+) -> None:
     (tmp_path / "site.toml").write_text(SITE, encoding="utf-8")
     assert reason in " ".join(run_here(*arguments.split(), cwd=tmp_path).stderr.split())

@@ -15,7 +15,13 @@ from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.errors import MissingExtra
 from tests.drlctl.processes import ENVIRONMENT, run_cli, up
 from tests.drlctl.site.test_site import environment, free_address, running
-from tests.runtime.models.building.test_adapted_variants import BODY, HALF_BLIND, SIGNATURE, add, colours
+from tests.runtime.models.building.test_adapted_variants import (
+    BODY,
+    HALF_BLIND,
+    SIGNATURE,
+    add,
+    colours,
+)
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 SITE = """
@@ -38,7 +44,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 def _plain_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(SITE)
-    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", os.pathsep.join([str(tmp_path / "site"), str(Path(__file__).parents[2])]))
+    monkeypatch.setitem(
+        ENVIRONMENT,
+        "PYTHONPATH",
+        os.pathsep.join([str(tmp_path / "site"), str(Path(__file__).parents[2])]),
+    )
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
@@ -53,7 +63,12 @@ def output(*arguments: str) -> str:
 @pytest.mark.live
 def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     body = f"first = Conv(image, same)  x = Conv(first, same)  {COLOURS}  y = MatMul(rgb, order)"
-    file = write(tmp_path, f"(float[1,3,16,16] image) => (float[1,3] y) {{ {body} }}", same=EYE[:, :, None, None], order=EYE[::-1])
+    file = write(
+        tmp_path,
+        f"(float[1,3,16,16] image) => (float[1,3] y) {{ {body} }}",
+        same=EYE[:, :, None, None],
+        order=EYE[::-1],
+    )
     images = paint(tmp_path, blue="blue", green="lime", red="red")
     added = json.loads(output("models", "add", str(file), "--data", images, "--json"))
     assert list(added["variants"]) == ["fp32"]
@@ -62,21 +77,44 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     assert added["version"] in output("models", "list", "--wide")
     with up(tmp_path, "calm", "--model", "net"):
         response = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30", "--json"))
-    assert (response["prediction"], response["exact"], response["produced_by"]) == ("red", True, "full model")
+
+    assert (response["prediction"], response["exact"], response["produced_by"]) == (
+        "red",
+        True,
+        "full model",
+    )
 
 
 @pytest.mark.live
-def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_joins_without_the_extra_site(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
-    file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}", order=EYE[::-1])
+    file = write(
+        tmp_path,
+        f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}",
+        order=EYE[::-1],
+    )
     images = paint(tmp_path, blue="blue", green="lime", red="red")
     output("models", "add", str(file), "--data", images)
     own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
     with running(tmp_path / "edge", "init", "net", *own) as init:
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
-        (tmp_path / "site" / "sitecustomize.py").write_text(SITE.replace('"torch",', '"torch", "onnx", "scipy", "numba", "matplotlib",'))
+        (tmp_path / "site" / "sitecustomize.py").write_text(
+            SITE.replace('"torch",', '"torch", "onnx", "scipy", "numba", "matplotlib",')
+        )
         assert "needs the extra site" in run_cli("models", "add", str(file)).stderr
-        with running(tmp_path / "pi", "join", token, "--name", "pi", "--listen", free_address(), "--http", "127.0.0.1:0") as device:
+        with running(
+            tmp_path / "pi",
+            "join",
+            token,
+            "--name",
+            "pi",
+            "--listen",
+            free_address(),
+            "--http",
+            "127.0.0.1:0",
+        ) as device:
             assert "ready" in device.stdout.readline(), (tmp_path / "pi" / "log").read_text()
             for command, text in (
                 (("infer", f"{images}/red/0.png", "--deadline", "30"), "red"),
@@ -88,19 +126,39 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.live
-def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_model_is_served_as_a_variant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     images = colours(tmp_path)
-    add(tmp_path, "coarse", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
+    add(
+        tmp_path,
+        "coarse",
+        f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}",
+        images,
+        HALF_BLIND,
+        **PLAIN,
+    )
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
-    assert "* small" in output("models", "add", str(large), "--data", images, "--variant", "small=coarse", "--name", "colours")
+    assert "* small" in output(
+        "models",
+        "add",
+        str(large),
+        "--data",
+        images,
+        "--variant",
+        "small=coarse",
+        "--name",
+        "colours",
+    )
     red = Path(images, "test", "red", "0.png")
     with up(tmp_path, "calm", "--model", "colours"), Client() as client:
         for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
             small = client.infer(red, decision=f"small x0 {cuts}", deadline_s=30)
             assert (small.prediction, small.exact) == ("blue", False)
         chosen = client.infer(red, deadline_s=30)
+
     assert (chosen.prediction, chosen.exact) == ("red", True)
     assert chosen.outcome.decided_by == "policy"
 
@@ -126,7 +184,9 @@ def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -
 def test_every_shipped_scenario_is_simulated_without_its_model(tmp_path: Path) -> None:
     """A scenario with a training job is left out, because only a live run can measure that."""
     names = [
-        name for name in list_shipped_scenarios() if load_scenario(name).job is None and name != "local"
+        name
+        for name in list_shipped_scenarios()
+        if load_scenario(name).job is None and name != "local"
     ]  # its real links need a profile
     code = """
 import sys
@@ -141,8 +201,24 @@ for name in sys.argv[1:]:
     env.reset(seed=0)
     env.step(env.action_space.sample())
 """
-    done = subprocess.run([sys.executable, "-c", code, *names], env=ENVIRONMENT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code, *names],
+        env=ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     for scenario in ("congested", "grocery"):
-        assert "greedy" in output("evaluate", scenario, "--simulated", "--episodes", "2", "--policy", "greedy", "--reference", "greedy")
+        assert "greedy" in output(
+            "evaluate",
+            scenario,
+            "--simulated",
+            "--episodes",
+            "2",
+            "--policy",
+            "greedy",
+            "--reference",
+            "greedy",
+        )
     assert not (tmp_path / "cache" / "models").exists()

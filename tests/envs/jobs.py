@@ -12,12 +12,16 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.job_profile import JobProfile, hash_job
 
 
-def with_job(scenario: Scenario, profile: Profile, job: TrainingJob | None) -> tuple[Scenario, Profile]:
+def with_job(
+    scenario: Scenario, profile: Profile, job: TrainingJob | None
+) -> tuple[Scenario, Profile]:
     """The scenario and the profile with this job, or without one if it is None."""
     if job is None:
         return scenario, profile
     fit = FitJob(
-        data=DataSpec(num_clients=job.num_clients), local=LocalSpec(learning_rate=job.learning_rate), tau=TauSpec(tau=job.tau, max_tau=1000)
+        data=DataSpec(num_clients=job.num_clients),
+        local=LocalSpec(learning_rate=job.learning_rate),
+        tau=TauSpec(tau=job.tau, max_tau=1000),
     )
     beside = msgspec.structs.replace(scenario, fit=fit, job=JobConfig(taus=job.taus))
     return beside, msgspec.structs.replace(profile, job=measured(job, fit))

@@ -20,7 +20,15 @@ def job_view(job: npt.NDArray[np.floating[Any]], index: int) -> JobView:
     return JobView(**{**values, **counts, "tau_due": values["tau_due"] > 0})
 
 
-def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at_s: float, device_num_waiting: int = 0) -> Observation:
+def to_observation(
+    raw: RawState,
+    index: int,
+    *,
+    request_id: int,
+    model: str,
+    at_s: float,
+    device_num_waiting: int = 0,
+) -> Observation:
     """The column `index` as an Observation; the inverse of `RawState.from_observation`."""
     value = dict(zip(RAW_FIELDS, raw.matrix[:, index].tolist(), strict=True))
     return Observation(

@@ -27,11 +27,17 @@ from drlctl.runtime.errors import InvalidTensor
 IMAGE = np.random.default_rng(0).integers(40, 216, (1, 1, 16, 16)).astype(np.uint8)
 
 
-@pytest.mark.parametrize(("seed", "digest"), [(1, "d8e6eeb1eb3c423e"), (7, "1e6905775f59f150"), (1001, "c11c703e1f8d286b")])
+@pytest.mark.parametrize(
+    ("seed", "digest"),
+    [(1, "d8e6eeb1eb3c423e"), (7, "1e6905775f59f150"), (1001, "c11c703e1f8d286b")],
+)
 def test_the_default_draws_what_it_always_drew(seed: int, digest: str) -> None:
     """The default configuration draws the same episodes in all versions."""
     requests = draw_requests(WorkloadConfig(), seed, 360)
-    assert hashlib.sha256(requests.arrival_s.tobytes() + requests.example.tobytes()).hexdigest()[:16] == digest
+    assert (
+        hashlib.sha256(requests.arrival_s.tobytes() + requests.example.tobytes()).hexdigest()[:16]
+        == digest
+    )
     assert not requests.perturbed.any()
 
 
@@ -43,13 +49,28 @@ def test_the_default_draws_what_it_always_drew(seed: int, digest: str) -> None:
     st.integers(1, 50),
 )
 def test_inputs_never_change_the_arrivals(
-    exponent: float | None, frames: float, perturbation: PerturbationName, seed: int, num_examples: int
+    exponent: float | None,
+    frames: float,
+    perturbation: PerturbationName,
+    seed: int,
+    num_examples: int,
 ) -> None:
     """The choice of inputs is reproducible and does not change arrival times."""
-    inputs = InputsConfig(zipf_exponent=exponent, frames_per_image=frames, perturbation=perturbation, perturbed_fraction=0.5)
+    inputs = InputsConfig(
+        zipf_exponent=exponent,
+        frames_per_image=frames,
+        perturbation=perturbation,
+        perturbed_fraction=0.5,
+    )
     config = WorkloadConfig(num_requests=40, inputs=inputs)
-    requests, again = draw_requests(config, seed, num_examples), draw_requests(config, seed, num_examples)
-    np.testing.assert_array_equal(requests.arrival_s, draw_requests(WorkloadConfig(num_requests=40), seed, num_examples).arrival_s)
+    requests, again = (
+        draw_requests(config, seed, num_examples),
+        draw_requests(config, seed, num_examples),
+    )
+    np.testing.assert_array_equal(
+        requests.arrival_s,
+        draw_requests(WorkloadConfig(num_requests=40), seed, num_examples).arrival_s,
+    )
     np.testing.assert_array_equal(requests.example, again.example)
     np.testing.assert_array_equal(requests.perturbed, again.perturbed)
     assert requests.example.min() >= 0
@@ -77,13 +98,19 @@ def test_an_exponent_of_zero_is_uniform() -> None:
 
 def test_a_scene_lasts_as_many_requests_as_said() -> None:
     """The mean number of consecutive requests with the same image is as configured."""
-    examples = draw_examples(InputsConfig(frames_per_image=5.0), np.random.default_rng(2), 100_000, 10_000)
+    examples = draw_examples(
+        InputsConfig(frames_per_image=5.0), np.random.default_rng(2), 100_000, 10_000
+    )
     assert 100_000 / (1 + np.count_nonzero(np.diff(examples))) == pytest.approx(5.0, rel=0.03)
 
 
 def test_the_share_of_perturbed_requests_is_as_said() -> None:
-    """The share of perturbed requests is as configured, 0 without a perturbation, and 1 by default with one."""
-    assert draw_perturbed(InputsConfig(perturbation="noise", perturbed_fraction=0.3), 1, 100_000).mean() == pytest.approx(0.3, abs=0.01)
+    """The share of perturbed requests is as configured, 0 without a perturbation, and 1 by default
+    with one.
+    """
+    assert draw_perturbed(
+        InputsConfig(perturbation="noise", perturbed_fraction=0.3), 1, 100_000
+    ).mean() == pytest.approx(0.3, abs=0.01)
     assert draw_perturbed(InputsConfig(perturbation="noise"), 1, 100).all()
     assert not draw_perturbed(InputsConfig(), 1, 100).any()
 

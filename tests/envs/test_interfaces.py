@@ -1,4 +1,6 @@
-"""Tests that all interfaces of the environment have the same actions and rewards, and infos that standard tools can read."""
+"""Tests that all interfaces of the environment have the same actions and rewards, and infos that
+standard tools can read.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ pytestmark = pytest.mark.slow
 
 NUM_REQUESTS = 40
 SEED = 5
-DEMO = drlctl.load_scenario("demo", settings=[f"workload.num_requests={NUM_REQUESTS}", "workload.burst_rate_per_s=4"])
+DEMO = drlctl.load_scenario(
+    "demo", settings=[f"workload.num_requests={NUM_REQUESTS}", "workload.burst_rate_per_s=4"]
+)
 """It has a training job, and forbids int8 most of the time."""
 ACTION = np.array([20, 0])
 
@@ -46,7 +50,11 @@ def play_single() -> Steps:
 
 def play_vector(mode: str, **options: Any) -> Steps:
     """The same for the first of two environments."""
-    env = wrappers.DictInfoToList(wrappers.RecordEpisodeStatistics(gymnasium.make_vec(SIM_ID, 2, mode, scenario=DEMO, **options)))
+    env = wrappers.DictInfoToList(
+        wrappers.RecordEpisodeStatistics(
+            gymnasium.make_vec(SIM_ID, 2, mode, scenario=DEMO, **options)
+        )
+    )
     env.reset(seed=SEED)
     steps = [env.step(np.stack([ACTION] * 2)) for _ in range(NUM_REQUESTS)]
     env.close()
@@ -59,7 +67,10 @@ def play_sb3() -> Steps:
     env = drlctl.make_sb3_vec(DEMO, 1, pool_size=1)
     env.seed(SEED)
     env.reset()
-    return [(rewards[0], infos[0]) for _, rewards, _, infos in (env.step(ACTION[None]) for _ in range(NUM_REQUESTS))]
+    return [
+        (rewards[0], infos[0])
+        for _, rewards, _, infos in (env.step(ACTION[None]) for _ in range(NUM_REQUESTS))
+    ]
 
 
 def play_pettingzoo() -> Steps:
@@ -79,9 +90,16 @@ def play_pettingzoo() -> Steps:
     "play",
     [
         pytest.param(lambda: play_vector("sync"), id="sync"),
-        pytest.param(lambda: play_vector("async", vector_kwargs={"context": "spawn"}), id="async", marks=pytest.mark.long),
+        pytest.param(
+            lambda: play_vector("async", vector_kwargs={"context": "spawn"}),
+            id="async",
+            marks=pytest.mark.long,
+        ),
         pytest.param(lambda: play_vector("vector_entry_point", pool_size=1), id="compiled"),
-        pytest.param(lambda: play_vector("vector_entry_point", pool_size=1, autoreset_mode="SameStep"), id="same step"),
+        pytest.param(
+            lambda: play_vector("vector_entry_point", pool_size=1, autoreset_mode="SameStep"),
+            id="same step",
+        ),
         play_sb3,
         play_pettingzoo,
     ],
@@ -93,22 +111,34 @@ def test_each_interface_has_the_return_of_the_single_environment(play: Callable[
 
     steps = play()
 
-    assert sum(reward for reward, _ in steps) == pytest.approx(sum(reward for reward, _ in expected), abs=0.2)
-    assert [info["is_replaced"] for _, info in steps] == [info["is_replaced"] for _, info in expected]
+    assert sum(reward for reward, _ in steps) == pytest.approx(
+        sum(reward for reward, _ in expected), abs=0.2
+    )
+    assert [info["is_replaced"] for _, info in steps] == [
+        info["is_replaced"] for _, info in expected
+    ]
 
 
 def test_all_infos_are_json_with_the_same_keys_and_types() -> None:
-    """Vector environments take the type of an entry from the first environment, and collectors stack the steps."""
+    """Vector environments take the type of an entry from the first environment, and collectors
+    stack the steps.
+    """
 
     def describe(value: Any) -> Any:
-        return {key: describe(each) for key, each in value.items()} if isinstance(value, dict) else type(value)
+        return (
+            {key: describe(each) for key, each in value.items()}
+            if isinstance(value, dict)
+            else type(value)
+        )
 
     first, *others = [info for _, info in play_single()[:-1]]
     assert json.loads(json.dumps(first)) == first
     assert all(describe(info) == describe(first) for info in others)
 
 
-def test_the_live_environment_has_the_actions_and_rewards_of_the_simulated_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_live_environment_has_the_actions_and_rewards_of_the_simulated_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Given the same outcomes."""
 
     def launch(scenario: Any, *, profile: Any, **_: Any) -> Mock:
@@ -117,7 +147,9 @@ def test_the_live_environment_has_the_actions_and_rewards_of_the_simulated_one(m
     monkeypatch.setattr(environments, "launch_live", launch)
     env = environments.make_live(DEMO)
     env.reset(seed=SEED)
-    assert [env.step(ACTION)[1] for _ in range(NUM_REQUESTS)] == [reward for reward, _ in play_single()]
+    assert [env.step(ACTION)[1] for _ in range(NUM_REQUESTS)] == [
+        reward for reward, _ in play_single()
+    ]
 
 
 class PausedSystem(EventSystem):
@@ -135,12 +167,16 @@ def test_a_slow_agent_pays_a_miss_for_each_late_request_and_earns_no_job_reward(
     assert [env.step(ACTION)[1] for _ in range(NUM_REQUESTS)] == pytest.approx(expected)
 
 
-def test_a_scenario_that_no_shipped_profile_fits_is_profiled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scenario_that_no_shipped_profile_fits_is_profiled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     scenario = drlctl.load_scenario("rush-hours")
     shipped = resolve("demo", None).profile
     assert shipped.job is not None
     measured = replace(shipped, job=replace(shipped.job, digest=hash_job(scenario.fit)))
-    monkeypatch.setattr(environments, "ensure_pair", lambda *_: ProfiledScenario(scenario, measured))
+    monkeypatch.setattr(
+        environments, "ensure_pair", lambda *_: ProfiledScenario(scenario, measured)
+    )
     with gymnasium.make(SIM_ID, scenario=scenario) as env:
         env.reset(seed=SEED)
         assert env.step(ACTION)[1] < 0

@@ -41,7 +41,13 @@ BUSY = make_observation(
     wan__response_bytes=1.0,
     wan__response_s=0.002,
     trends=Trends(
-        num_requests=2, gap_s=0.3, recent_gap_s=0.1, uplink_bytes_per_s=3e5, uplink_spread=0.2, edge_backlog_s=0.07, neighbours_load=0.7
+        num_requests=2,
+        gap_s=0.3,
+        recent_gap_s=0.1,
+        uplink_bytes_per_s=3e5,
+        uplink_spread=0.2,
+        edge_backlog_s=0.07,
+        neighbours_load=0.7,
     ),
 )
 
@@ -50,13 +56,21 @@ def test_an_observation_survives_the_way_there_and_back() -> None:
     """An observation survives the conversion to arrays and back."""
     raw = RawState.from_observation(BUSY)
     assert len(raw) == 1
-    assert to_observation(raw, 0, request_id=BUSY.request_id, model=BUSY.model, at_s=BUSY.at_s) == BUSY
+    assert (
+        to_observation(raw, 0, request_id=BUSY.request_id, model=BUSY.model, at_s=BUSY.at_s) == BUSY
+    )
 
 
 def test_fields_are_named_like_the_observation() -> None:
     """A row has the name of the observation's field with its value."""
     raw = RawState.from_observation(BUSY)
-    owners = {"device": BUSY.nodes[0], "edge": BUSY.nodes[1], "cloud": BUSY.nodes[2], "uplink": BUSY.links[0], "wan": BUSY.links[1]}
+    owners = {
+        "device": BUSY.nodes[0],
+        "edge": BUSY.nodes[1],
+        "cloud": BUSY.nodes[2],
+        "uplink": BUSY.links[0],
+        "wan": BUSY.links[1],
+    }
     for field in RAW_FIELDS[: ROW["mean_neighbours_load"]]:
         prefix, _, rest = field.partition("_")
         expected = getattr(owners[prefix], rest) if prefix in owners else getattr(BUSY, field)

@@ -31,7 +31,13 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.envs.vector_env import OffloadVectorEnv
-from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile, SystemFailure, UnknownModel
+from drlctl.runtime.errors import (
+    InvalidConfig,
+    InvalidDecision,
+    InvalidProfile,
+    SystemFailure,
+    UnknownModel,
+)
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.workflows.environments import make_sim
@@ -71,7 +77,9 @@ def cost_model() -> CostModel:
 @pytest.fixture
 def env(cost_model: CostModel) -> Iterator[OffloadEnv]:
     """An environment with the simulator."""
-    made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, expected_error=False)
+    made = OffloadEnv(
+        EventSystem(busy_scenario(), make_profile()), cost_model, expected_error=False
+    )
     yield made
     made.close()
     made.close()
@@ -95,10 +103,15 @@ def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
         total += reward
         ids.append(info["request_id"])
         outcomes += env.outcomes
+
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(300))
     assert ids == sorted(set(ids))
-    assert total == pytest.approx(-sum(compute_cost(env.objective, outcome) for outcome in outcomes))
-    assert info["is_success"] == pytest.approx(np.mean([outcome.status == "ok" for outcome in outcomes]))
+    assert total == pytest.approx(
+        -sum(compute_cost(env.objective, outcome) for outcome in outcomes)
+    )
+    assert info["is_success"] == pytest.approx(
+        np.mean([outcome.status == "ok" for outcome in outcomes])
+    )
 
 
 @pytest.mark.slow
@@ -120,12 +133,14 @@ def test_a_broken_system_truncates() -> None:
     env.reset(seed=1)
     for _ in range(4):
         assert not env.step(np.int64(0))[3]
+
     observation, reward, terminated, truncated, info = env.step(np.int64(0))
     assert (reward < 0, terminated, truncated) == (True, False, True)
     assert "the edge's process is gone" in info["error"]
     assert env.observation_space.contains(observation)
     with pytest.raises(SystemFailure, match="reset first"):
         env.step(np.int64(0))
+
     env.close()
     assert system.num_closed == 1
 
@@ -156,32 +171,50 @@ def test_both_libraries_accept_it(env: OffloadEnv) -> None:
 def test_ids_make_environments() -> None:
     """Environments can be made by id, and their specification survives JSON."""
     register_envs()
-    with gymnasium.make(SIM_ID, scenario=busy_scenario(), profile=make_profile(), disable_env_checker=True) as env:
+    with gymnasium.make(
+        SIM_ID, scenario=busy_scenario(), profile=make_profile(), disable_env_checker=True
+    ) as env:
         observation, _ = env.reset(seed=1)
         assert observation["state"].shape == (len(STATE_FIELDS),)
         assert observation["candidates"].shape[1:] == (len(CANDIDATE_FIELDS),)
-    assert gymnasium.envs.registration.EnvSpec.from_json(gymnasium.spec(SIM_ID).to_json()).id == SIM_ID
+
+    assert (
+        gymnasium.envs.registration.EnvSpec.from_json(gymnasium.spec(SIM_ID).to_json()).id == SIM_ID
+    )
     assert gymnasium.spec(LIVE_ID).nondeterministic
-    assert Path(drlctl.envs.__file__).resolve().parent == Path(__file__).resolve().parents[2] / "envs"
+    assert (
+        Path(drlctl.envs.__file__).resolve().parent == Path(__file__).resolve().parents[2] / "envs"
+    )
 
 
 def test_scenarios_and_profiles_are_found_by_name_and_file(tmp_path: Path) -> None:
-    """Scenarios and profiles can be given by name, file or value, and are refused if they do not match."""
+    """Scenarios and profiles can be given by name, file or value, and are refused if they do not
+    match.
+    """
     save_profile(make_profile(), tmp_path / "profile.json")
-    assert resolve("congested", tmp_path / "profile.json") == (load_scenario("congested"), make_profile())
+    assert resolve("congested", tmp_path / "profile.json") == (
+        load_scenario("congested"),
+        make_profile(),
+    )
     assert resolve(busy_scenario(), None)[1].model == "digits-cnn"
     with pytest.raises(InvalidConfig, match="unknown scenario"):
         make_sim("nowhere")
+
     with pytest.raises(InvalidProfile, match="only one of them"):
         make_sim(profile=make_profile(), model="grocery")
-    assert make_sim(busy_scenario().replace_model("other"), model="digits-cnn").cost_model.model == "digits-cnn"
+    assert (
+        make_sim(busy_scenario().replace_model("other"), model="digits-cnn").cost_model.model
+        == "digits-cnn"
+    )
     with pytest.raises(UnknownModel):
         make_sim(msgspec.structs.replace(busy_scenario(), model="other"))
 
 
 def output_of(code: str, cwd: Path | None = None) -> list[str]:
     """Output lines of a new Python process."""
-    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=cwd).stdout.splitlines()
+    return subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=cwd
+    ).stdout.splitlines()
 
 
 @pytest.mark.slow
@@ -194,12 +227,18 @@ def output_of(code: str, cwd: Path | None = None) -> list[str]:
     ],
 )
 def test_importing_drlctl_registers_and_is_light(order: str) -> None:
-    """`import drlctl` registers the environments in either import order, and loads neither Gymnasium, numpy nor torch."""
+    """`import drlctl` registers the environments in either import order, and loads neither
+    Gymnasium, numpy nor torch.
+    """
     code = (
-        f"import sys; {order}; print('{SIM_ID}' in gymnasium.registry, '{LIVE_ID}' in gymnasium.registry, 'torch' in sys.modules);"
-        "import drlctl.envs.register; print('torch' in sys.modules)"
+        f"import sys; {order}; print('{SIM_ID}' in gymnasium.registry, '{LIVE_ID}' in"
+        " gymnasium.registry, 'torch' in sys.modules);import drlctl.envs.register; print('torch'"
+        " in sys.modules)"
     )
-    alone = "import sys, drlctl; print([name for name in ('gymnasium', 'numpy', 'torch') if name in sys.modules])"
+    alone = (
+        "import sys, drlctl; print([name for name in ('gymnasium', 'numpy', 'torch') if name in"
+        " sys.modules])"
+    )
     assert output_of(code) == ["True True False", "False"]
     assert output_of(alone) == ["[]"]
     assert drlctl.__version__ == importlib.metadata.version("drlctl").partition("+")[0]
@@ -211,30 +250,48 @@ def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_p
     for name in ("agents", "envs", "experiments", "runtime"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "__init__.py").write_text(f"print('own {name}')")
-    code = f"import agents, drlctl, gymnasium; gymnasium.make('{SIM_ID}', scenario='calm').reset(seed=0); import envs"
+    code = (
+        f"import agents, drlctl, gymnasium; gymnasium.make('{SIM_ID}',"
+        " scenario='calm').reset(seed=0); import envs"
+    )
     assert output_of(code, tmp_path) == ["own agents", "own envs"]
 
 
 @pytest.mark.slow
 def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) -> None:
-    """The vectorised environment gives the same rewards and observations as single ones with the same seeds.
+    """The vectorised environment gives the same rewards and observations as single ones with the
+    same seeds.
 
-    Only link estimates differ in the first seconds, because the single environment's nodes measure links before an episode, and the
-    vectorised one's at its start.
+    Only link estimates differ in the first seconds, because the single environment's nodes measure
+    links before an episode, and the vectorised one's at its start.
     """
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())
     plain = {"shaping": False, "expected_error": False}
-    vector = OffloadVectorEnv(scenario, profile, 3, decisions=cost_model.decisions, pool_size=3, autoreset_mode="SameStep", **plain)
+    vector = OffloadVectorEnv(
+        scenario,
+        profile,
+        3,
+        decisions=cost_model.decisions,
+        pool_size=3,
+        autoreset_mode="SameStep",
+        **plain,
+    )
     env = OffloadEnv(EventSystem(scenario, profile), vector.cost_model, **plain)
     actions = np.random.default_rng(0).integers(cost_model.num_decisions, size=(300, 3))
     many, _ = vector.reset(seed=10)
     one, _ = env.reset(seed=11)
     agreement = []
     for row in actions[:-1]:
-        agreement.append([np.isclose(many[name][1], value, rtol=1e-4, atol=1e-4).mean() for name, value in one.items()])
+        agreement.append(
+            [
+                np.isclose(many[name][1], value, rtol=1e-4, atol=1e-4).mean()
+                for name, value in one.items()
+            ]
+        )
         many, rewards, *_ = vector.step(row)
         one, reward, *_ = env.step(row[1])
         assert rewards[1] == pytest.approx(reward, abs=1e-9)
+
     assert np.mean(agreement, axis=0).min() > 0.98
     many, rewards, terminated, truncated, infos = vector.step(actions[-1])
     assert rewards[1] == pytest.approx(env.step(actions[-1][1])[1], abs=1e-9)
@@ -246,18 +303,29 @@ def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) ->
 
 @pytest.mark.slow
 def test_the_vectorised_environment_follows_gymnasium() -> None:
-    """The vectorised environment has batched spaces, resets itself, and accepts a list of seeds or none."""
-    env = gymnasium.make_vec(SIM_ID, num_envs=4, scenario=busy_scenario(), profile=make_profile(), pool_size=8, autoreset_mode="SameStep")
+    """The vectorised environment has batched spaces, resets itself, and accepts a list of seeds or
+    none.
+    """
+    env = gymnasium.make_vec(
+        SIM_ID,
+        num_envs=4,
+        scenario=busy_scenario(),
+        profile=make_profile(),
+        pool_size=8,
+        autoreset_mode="SameStep",
+    )
     assert env.metadata["autoreset_mode"] == gymnasium.vector.AutoresetMode.SAME_STEP
     for seed in (None, 3, [1, 2, None, 4]):
         observation, _ = env.reset(seed=seed)
         assert env.observation_space.contains(observation)
+
     env.action_space.seed(0)
     num_ended = np.zeros(4, dtype=np.int64)
     for _ in range(2 * 300):
         observation, _, _, _, infos = env.step(env.action_space.sample())
         num_ended += infos["num_ended"]
         assert (infos["num_answered"] <= infos["num_ended"]).all()
+
     assert env.observation_space.contains(observation)
     assert (num_ended == 600).all()
     assert env.unwrapped.action_masks().shape == (4, env.single_action_space.n)  # type: ignore[attr-defined]
@@ -266,8 +334,12 @@ def test_the_vectorised_environment_follows_gymnasium() -> None:
 
 @pytest.mark.slow
 def test_a_image_of_each_step(cost_model: CostModel) -> None:
-    """`render` returns an array, whose content changes with the decisions; without a render mode it returns nothing."""
-    made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, render_mode="rgb_array")
+    """`render` returns an array, whose content changes with the decisions; without a render mode it
+    returns nothing.
+    """
+    made = OffloadEnv(
+        EventSystem(busy_scenario(), make_profile()), cost_model, render_mode="rgb_array"
+    )
     made.reset(seed=1)
     first = made.render()
     assert first.shape == (240, 640, 3)
@@ -278,7 +350,9 @@ def test_a_image_of_each_step(cost_model: CostModel) -> None:
 
 
 def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
-    """The single environment takes the same functions and names as the vectorised one, and has the raw observation."""
+    """The single environment takes the same functions and names as the vectorised one, and has the
+    raw observation.
+    """
     made = OffloadEnv(
         EventSystem(busy_scenario(), make_profile()),
         cost_model,
@@ -295,7 +369,11 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])], ids=["int", "numpy int", "list", "array"])
+@pytest.mark.parametrize(
+    "seed",
+    [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])],
+    ids=["int", "numpy int", "list", "array"],
+)
 def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     def second_episodes(first: Any) -> list[list[float]]:
         envs = gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=3, scenario="calm", pool_size=3)
@@ -317,7 +395,9 @@ def test_only_a_window_is_drawn_without_a_call_of_render(
 ) -> None:
     renderer = Mock()
     monkeypatch.setattr("drlctl.envs.offload.Renderer", lambda _: renderer)
-    with OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, render_mode=mode) as made:
+    with OffloadEnv(
+        EventSystem(busy_scenario(), make_profile()), cost_model, render_mode=mode
+    ) as made:
         made.reset(seed=1)
         made.step(np.int64(0))
     assert renderer.draw.call_count == num_frames
@@ -328,8 +408,12 @@ def test_vector_wrappers_report_the_same_episodes_with_and_without_shaping() -> 
     scenario = load_scenario("congested", settings=["workload.num_requests=10"])
     returns = []
     for shaping in (True, False):
-        counted = wrappers.RecordEpisodeStatistics(gymnasium.make_vec(SIM_ID, 2, scenario=scenario, shaping=shaping, pool_size=2))
-        envs = wrappers.DictInfoToList(wrappers.NormalizeObservation(wrappers.FlattenObservation(counted)))
+        counted = wrappers.RecordEpisodeStatistics(
+            gymnasium.make_vec(SIM_ID, 2, scenario=scenario, shaping=shaping, pool_size=2)
+        )
+        envs = wrappers.DictInfoToList(
+            wrappers.NormalizeObservation(wrappers.FlattenObservation(counted))
+        )
         envs.reset(seed=0)
         rewards = np.array([envs.step(np.ones(2, int))[1] for _ in range(21)])
         assert list(counted.length_queue) == [10] * 4
@@ -338,7 +422,9 @@ def test_vector_wrappers_report_the_same_episodes_with_and_without_shaping() -> 
     assert returns[0] == pytest.approx(returns[1])
 
 
-def test_a_lone_request_pays_its_expected_error_and_nearly_all_of_its_cost_at_its_decision() -> None:
+def test_a_lone_request_pays_its_expected_error_and_nearly_all_of_its_cost_at_its_decision() -> (
+    None
+):
     env = make_sim(load_scenario("calm", settings=["workload.num_requests=1"]))
     action = int(np.argmax(env.cost_model.device_s))
     env.reset(seed=0)
@@ -349,13 +435,17 @@ def test_a_lone_request_pays_its_expected_error_and_nearly_all_of_its_cost_at_it
 
 
 @pytest.mark.parametrize("action", [-1, 64, 0.5, True, [0, 0], None])
-def test_an_action_outside_the_space_is_refused_and_changes_nothing(env: OffloadEnv, action: Any) -> None:
+def test_an_action_outside_the_space_is_refused_and_changes_nothing(
+    env: OffloadEnv, action: Any
+) -> None:
     _, info = env.reset(seed=0)
     with pytest.raises(InvalidDecision):
         env.step(action)
     assert env.step(np.int64(0))[-1]["request_id"] == info["request_id"]
     with pytest.raises(InvalidDecision):
-        OffloadVectorEnv(busy_scenario(), make_profile(), 1, decisions=env.cost_model.decisions).step(np.array([action]))
+        OffloadVectorEnv(
+            busy_scenario(), make_profile(), 1, decisions=env.cost_model.decisions
+        ).step(np.array([action]))
 
 
 @pytest.mark.long
@@ -372,4 +462,7 @@ def test_an_action_outside_the_space_is_refused_and_changes_nothing(env: Offload
     ],
 )
 def test_actions_keep_their_meaning_in_a_sweep(setting: str) -> None:
-    assert make_sim(load_scenario("congested", settings=[setting])).cost_model.decisions == make_sim().cost_model.decisions
+    assert (
+        make_sim(load_scenario("congested", settings=[setting])).cost_model.decisions
+        == make_sim().cost_model.decisions
+    )

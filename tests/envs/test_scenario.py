@@ -25,9 +25,16 @@ from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 def test_caches_need_no_other_profile(name: str) -> None:
     """Scenarios with and without caches can use the same profile."""
     scenario = load_scenario(name)
-    device = msgspec.structs.replace(scenario.topology.device, cache=CacheConfig(), filter=FilterConfig())
-    reusing = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=device))
-    slower = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, device=TierConfig(slowdown=99.0)))
+    device = msgspec.structs.replace(
+        scenario.topology.device, cache=CacheConfig(), filter=FilterConfig()
+    )
+    reusing = msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, device=device)
+    )
+    slower = msgspec.structs.replace(
+        scenario,
+        topology=msgspec.structs.replace(scenario.topology, device=TierConfig(slowdown=99.0)),
+    )
     assert reusing.hash_topology() == scenario.hash_topology() != slower.hash_topology()
 
 
@@ -41,7 +48,9 @@ source = "walks.npz"
 """
 
 
-def test_paths_count_from_the_scenario_s_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_count_from_the_scenario_s_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Paths in a scenario are relative to its folder, not to the current one."""
     (tmp_path / "walks.npz").touch()
     (tmp_path / "mine.toml").write_text(FILES)
@@ -64,7 +73,9 @@ FOREIGN_FILES = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("text", "name"), [*zip(FOREIGN_FILES, ("/etc", "..", "/etc", ".."), strict=True)])
+@pytest.mark.parametrize(
+    ("text", "name"), [*zip(FOREIGN_FILES, ("/etc", "..", "/etc", ".."), strict=True)]
+)
 def test_a_file_from_elsewhere_uses_only_what_the_user_allows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, name: str
 ) -> None:
@@ -83,7 +94,9 @@ def test_a_file_from_elsewhere_uses_only_what_the_user_allows(
 
 def test_names_are_no_paths(tmp_path: Path) -> None:
     """Names of data sets are not treated as paths, even if a folder of that name exists."""
-    assert (DataSpec().source,) == BUILT_IN, "locate_files takes a field's default for a name; tell it which others are names"
+    assert (DataSpec().source,) == BUILT_IN, (
+        "locate_files takes a field's default for a name; tell it which others are names"
+    )
     (tmp_path / "digits").mkdir()
     for name in ("digits", "cifar"):
         (tmp_path / "mine.toml").write_text(f'name = "mine"\n[fit.data]\nsource = "{name}"')
@@ -111,14 +124,23 @@ def test_infinities_and_nan_are_refused(tmp_path: Path, number: str) -> None:
 
 
 def test_scenarios_of_earlier_versions_may_say_that_they_predict_no_difficulty() -> None:
-    assert translate_renamed_keys({"name": "any", "techniques": {"difficulty": False}}) == {"name": "any"}
+    assert translate_renamed_keys({"name": "any", "techniques": {"difficulty": False}}) == {
+        "name": "any"
+    }
     with pytest.raises(InvalidConfig, match="unknown field `techniques`"):
-        decode_config(translate_renamed_keys({"name": "any", "techniques": {"difficulty": True}}), Scenario, "test")
+        decode_config(
+            translate_renamed_keys({"name": "any", "techniques": {"difficulty": True}}),
+            Scenario,
+            "test",
+        )
 
 
 def test_the_default_digest_stays_the_same() -> None:
     """The digest of a default topology stays the same across versions."""
-    assert Scenario(name="any").hash_topology() == "ee887208aeb33725194520897c63f2610d5a10f0f39cfa230ad34410a8254897"
+    assert (
+        Scenario(name="any").hash_topology()
+        == "ee887208aeb33725194520897c63f2610d5a10f0f39cfa230ad34410a8254897"
+    )
 
 
 def test_profiles_are_calibrated_without_reuse() -> None:
@@ -137,29 +159,49 @@ def test_more_edges_need_no_other_profile() -> None:
 def test_retired_keys_are_read_only_with_their_feature_off(tmp_path: Path) -> None:
     """The scenarios in older run folders have them."""
     path = tmp_path / "scenario.toml"
-    path.write_text('name = "old"\n[topology]\ndistribute = false\n[topology.neighbour]\nemulated = false\ndelay_s = 0.0\n')
+    path.write_text(
+        'name = "old"\n[topology]\ndistribute = false\n[topology.neighbour]\nemulated = false\n'
+        "delay_s = 0.0\n"
+    )
     assert load_scenario(path).topology == Topology()
-    for setting in ("distribute=true", "neighbour.delay_s=0.1", "edge.handover.margin_s=1", "edge.model_memory_bytes=1"):
+    for setting in (
+        "distribute=true",
+        "neighbour.delay_s=0.1",
+        "edge.handover.margin_s=1",
+        "edge.model_memory_bytes=1",
+    ):
         with pytest.raises(InvalidConfig, match="unknown field"):
             load_scenario(path, settings=[f"topology.{setting}"])
 
 
 def test_an_argument_of_a_network_may_have_the_name_of_a_retired_key() -> None:
-    assert decode_config({"arguments": {"transfer": False}}, NetworkSpec, "a test").arguments == {"transfer": False}
+    assert decode_config({"arguments": {"transfer": False}}, NetworkSpec, "a test").arguments == {
+        "transfer": False
+    }
 
 
 def test_a_scenario_says_how_its_inputs_repeat() -> None:
     """Inputs are configured in a table of the workload, and errors name the wrong key."""
     data = {"name": "any", "workload": {"inputs": {"zipf_exponent": 0.8, "perturbation": "noise"}}}
-    assert decode_config(data, Scenario, "test").workload.inputs == InputsConfig(zipf_exponent=0.8, perturbation="noise")
-    for wrong, word in (({"zipf": 1}, "zipf_exponent, frames"), ({"perturbation": "blur"}, "blur"), ({"frames_per_image": 0.5}, ">= 1")):
+    assert decode_config(data, Scenario, "test").workload.inputs == InputsConfig(
+        zipf_exponent=0.8, perturbation="noise"
+    )
+    for wrong, word in (
+        ({"zipf": 1}, "zipf_exponent, frames"),
+        ({"perturbation": "blur"}, "blur"),
+        ({"frames_per_image": 0.5}, ">= 1"),
+    ):
         with pytest.raises(InvalidConfig, match=word):
             decode_config({"name": "any", "workload": {"inputs": wrong}}, Scenario, "test")
 
 
 def test_a_training_job_has_a_device_for_each_client() -> None:
     """With a table `[job]`, the scenario has a device for each client of the training job."""
-    table = {"name": "any", "fit": {"data": {"num_clients": 3}, "tau": {"tau": 5}}, "job": {"taus": [1, 5]}}
+    table = {
+        "name": "any",
+        "fit": {"data": {"num_clients": 3}, "tau": {"tau": 5}},
+        "job": {"taus": [1, 5]},
+    }
     scenario = decode_config(table, Scenario, "test")
     assert (scenario.num_devices, Scenario(name="any").num_devices) == (3, 1)
     assert scenario.hash_topology() == Scenario(name="any").hash_topology()
@@ -179,7 +221,9 @@ def test_a_training_job_has_a_device_for_each_client() -> None:
         ({"tau": {"tau": 5}}, {"taus": [5], "hidden": 3}, "hidden"),
     ],
 )
-def test_jobs_that_cannot_run_during_requests_are_refused(fit: dict[str, object], job: dict[str, object], problem: str) -> None:
+def test_jobs_that_cannot_run_during_requests_are_refused(
+    fit: dict[str, object], job: dict[str, object], problem: str
+) -> None:
     """The error names the key that prevents training during requests."""
     with pytest.raises(InvalidConfig, match=problem):
         decode_config({"name": "any", "fit": fit, "job": job}, Scenario, "test")
@@ -189,10 +233,14 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
     """Only the given keys change, and a rate of another kind replaces the whole rate."""
     path, base = tmp_path / "patient.toml", load_scenario("congested")
     rate = '[topology.uplink.rate]\nkind = "constant"\nbytes_per_s = 1e6\n'
-    path.write_text(f'extends = "congested"\nname = "patient"\n[workload]\ndeadline_s = 0.5\n{rate}')
+    path.write_text(
+        f'extends = "congested"\nname = "patient"\n[workload]\ndeadline_s = 0.5\n{rate}'
+    )
     changed = load_scenario(path)
     assert changed.workload == msgspec.structs.replace(base.workload, deadline_s=0.5)
-    assert changed.topology.uplink == msgspec.structs.replace(base.topology.uplink, rate=ConstantRate(bytes_per_s=1e6))
+    assert changed.topology.uplink == msgspec.structs.replace(
+        base.topology.uplink, rate=ConstantRate(bytes_per_s=1e6)
+    )
     path.write_text('extends = "congestd"\nname = "patient"\n')
     with pytest.raises(InvalidConfig, match="did you mean 'congested'"):
         load_scenario(path)
@@ -203,7 +251,9 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
 def test_a_setting_changes_only_its_key(name: str) -> None:
     """All other keys keep their values, and the last setting of a key counts."""
     scenario = load_scenario(name)
-    changed = load_scenario(name, settings=["workload.deadline_s=7", "description=plain text", "workload.deadline_s=9"])
+    changed = load_scenario(
+        name, settings=["workload.deadline_s=7", "description=plain text", "workload.deadline_s=9"]
+    )
     workload = msgspec.structs.replace(scenario.workload, deadline_s=9.0)
     assert changed == msgspec.structs.replace(scenario, workload=workload, description="plain text")
 
@@ -211,7 +261,9 @@ def test_a_setting_changes_only_its_key(name: str) -> None:
 def test_settings_take_tables_and_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A table is merged into the scenario's, and a path is relative to the current folder."""
     monkeypatch.chdir(tmp_path)
-    scenario = load_scenario("calm", settings=["topology.uplink={delay_s=0.5}", "fit.air={}", "profile=mine.json"])
+    scenario = load_scenario(
+        "calm", settings=["topology.uplink={delay_s=0.5}", "fit.air={}", "profile=mine.json"]
+    )
     assert (scenario.topology.uplink.delay_s, scenario.topology.uplink.jitter_s) == (0.5, 0.002)
     assert scenario.fit.air is not None
     assert scenario.profile == str(tmp_path / "mine.json")
@@ -250,13 +302,29 @@ def test_nodes_and_links_by_name(tmp_path: Path) -> None:
     (tmp_path / "site.toml").write_text(NAMED % "trace.jsonl")
     scenario = load_scenario(tmp_path / "site.toml")
     topology = scenario.topology
-    assert (topology.list_names("device"), topology.list_names("edge")) == (("old", "old-1", "old-2", "new"), ("rack", "box", "box-1"))
-    assert (topology.list_servers("old-1", 1), topology.list_servers("new", 3)) == (("box", "box-1", "rack"), ("box",))
-    links = [topology.get_uplink(*ends).name for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))]
+    assert (topology.list_names("device"), topology.list_names("edge")) == (
+        ("old", "old-1", "old-2", "new"),
+        ("rack", "box", "box-1"),
+    )
+    assert (topology.list_servers("old-1", 1), topology.list_servers("new", 3)) == (
+        ("box", "box-1", "rack"),
+        ("box",),
+    )
+    links = [
+        topology.get_uplink(*ends).name
+        for ends in (("old", "box"), ("old-1", "box-1"), ("old-2", "box"), ("old-1", "rack"))
+    ]
     assert links == ["uplink:old", "uplink:old", "uplink:old-2", "uplink:old-1:rack"]
     assert topology.edges["rack"].uplink.rate.path == str(tmp_path / "trace.jsonl")
-    assert scenario.hash_topology() == load_scenario("grocery").hash_topology(), "it needs no profile of its own"
-    assert load_scenario(tmp_path / "site.toml", settings=["topology.edges.box.count=1"]).topology.num_edges == 2
+    assert scenario.hash_topology() == load_scenario("grocery").hash_topology(), (
+        "it needs no profile of its own"
+    )
+    assert (
+        load_scenario(
+            tmp_path / "site.toml", settings=["topology.edges.box.count=1"]
+        ).topology.num_edges
+        == 2
+    )
 
 
 @pytest.mark.parametrize(
@@ -267,7 +335,10 @@ def test_nodes_and_links_by_name(tmp_path: Path) -> None:
         ("topology.edges.box-1.count=1", "'box-1' is taken"),
         ("topology.edges.Big.count=1", "small letters"),
         ("topology.edges.box.count=16", "num_edges must be"),
-        ('topology.devices.new.edges=["rak"]', "expected different ones of rack, box, box-1, got rak"),
+        (
+            'topology.devices.new.edges=["rak"]',
+            "expected different ones of rack, box, box-1, got rak",
+        ),
     ],
 )
 def test_wrong_names_are_refused(tmp_path: Path, setting: str, message: str) -> None:

@@ -33,18 +33,27 @@ edge,2,0.03,8,1
 def profile(tmp_path: Path) -> Profile:
     """The profile of the table, written and read again."""
     (tmp_path / "phone.csv").write_text(TABLE, encoding="utf-8")
-    save_profile(build_table_profile([TableConfig(file=str(tmp_path / "phone.csv"))]), tmp_path / "phone.json")
+    save_profile(
+        build_table_profile([TableConfig(file=str(tmp_path / "phone.csv"))]),
+        tmp_path / "phone.json",
+    )
     return load_profile(tmp_path / "phone.json")
 
 
 def scenario(folder: Path, text: str) -> Scenario:
     """`calm` with changes."""
-    (folder / "what-if.toml").write_text(f'name = "what-if"\nextends = "calm"\n{text}', encoding="utf-8")
+    (folder / "what-if.toml").write_text(
+        f'name = "what-if"\nextends = "calm"\n{text}', encoding="utf-8"
+    )
     return load_scenario(folder / "what-if.toml")
 
 
 def test_a_shipped_scenario_is_stretched_for_a_slow_table(profile: Profile) -> None:
-    """The table's device takes 0.5 s, and that of `calm` 60 ms, so a deadline of 0.2 s becomes 1.8 s.  The table's speeds stay."""
+    """The table's device takes 0.5 s, and that of `calm` 60 ms, so a deadline of 0.2 s becomes 1.8
+    s.
+
+    The table's speeds stay.
+    """
     chosen, same = resolve("calm", profile)
     assert chosen.workload.deadline_s == pytest.approx(0.2 * 9)
     assert same.variants["fp32"].stage_s == profile.variants["fp32"].stage_s
@@ -64,27 +73,37 @@ def test_speeds_count_in_a_scenario_for_the_table_s_model(profile: Profile, tmp_
 
 
 def test_a_table_needs_emulated_links(profile: Profile) -> None:
-    with pytest.raises(InvalidConfig, match=r"only a table; give the link a rate: \[topology.uplink\]"):
+    with pytest.raises(
+        InvalidConfig, match=r"only a table; give the link a rate: \[topology.uplink\]"
+    ):
         resolve(Scenario(name="real", model="phone"), profile)
 
 
 def test_background_requests_need_the_whole_model_on_the_edge(tmp_path: Path) -> None:
     (tmp_path / "phone.csv").write_text(TABLE.partition("edge")[0], encoding="utf-8")
     with pytest.raises(
-        InvalidConfig, match=r"has \[background\] requests to the edge, but phone.csv has no times of the whole model there"
+        InvalidConfig,
+        match=(
+            r"has \[background\] requests to the edge, but phone.csv has no times of the whole"
+            r" model there"
+        ),
     ):
         resolve("congested", build_table_profile([TableConfig(file=str(tmp_path / "phone.csv"))]))
 
 
 def test_a_table_cannot_run_live(profile: Profile) -> None:
-    with pytest.raises(InvalidProfile, match=r"'phone' is only a table of measurements \(phone.csv\), so no node can run it"):
+    with pytest.raises(
+        InvalidProfile,
+        match=r"'phone' is only a table of measurements \(phone.csv\), so no node can run it",
+    ):
         launch_live(load_scenario("calm"), profile=profile)
 
 
 def test_decisions_use_only_measured_tiers(profile: Profile) -> None:
     with make_sim("calm", profile) as env:
         env.reset(seed=1)
-        assert {decision.cuts[1] for decision in env.unwrapped.cost_model.decisions} == {2}  # nothing runs in the cloud
+        # Nothing runs in the cloud.
+        assert {decision.cuts[1] for decision in env.unwrapped.cost_model.decisions} == {2}
 
 
 @pytest.mark.slow
@@ -103,6 +122,11 @@ def test_both_simulators_charge_the_table_s_energy(profile: Profile, tmp_path: P
         assert len(costs) > 5
 
 
-def test_a_budget_of_modelled_energy_is_refused_beside_the_table_s(profile: Profile, tmp_path: Path) -> None:
+def test_a_budget_of_modelled_energy_is_refused_beside_the_table_s(
+    profile: Profile, tmp_path: Path
+) -> None:
     with pytest.raises(InvalidConfig, match="the profile has measured joules"):
-        VectorSim(*resolve(scenario(tmp_path, 'model = "phone"\n[goals]\nenergy_joules = 1e6'), profile), 1)
+        VectorSim(
+            *resolve(scenario(tmp_path, 'model = "phone"\n[goals]\nenergy_joules = 1e6'), profile),
+            1,
+        )

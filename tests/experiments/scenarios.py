@@ -1,4 +1,6 @@
-"""A toy system with a device and an edge as two queues in virtual time, and toy policies, for tests."""
+"""A toy system with a device and an edge as two queues in virtual time, and toy policies, for
+tests.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,15 @@ from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.messages import Breakdown, Decision, LinkView, NodeView, Observation, Outcome, TauSpec
+from drlctl.runtime.messages import (
+    Breakdown,
+    Decision,
+    LinkView,
+    NodeView,
+    Observation,
+    Outcome,
+    TauSpec,
+)
 from drlctl.runtime.transport.link_rates import CellularRate
 
 EXIT_ENDS = (2, 4)
@@ -35,16 +45,25 @@ def toy_scenario(num_requests: int = 60, seeds: tuple[int, ...] = (1, 2, 3)) -> 
         name="toy",
         description="Bursts <for> two queues & a link",
         model="toy",
-        topology=Topology(device=TierConfig(slowdown=8.0), uplink=LinkConfig(rate=CellularRate(median_bytes_per_s=1e6), delay_s=0.012)),
-        workload=WorkloadConfig(num_requests=num_requests, rate_per_s=8.0, burst_rate_per_s=40.0, deadline_s=0.3),
-        evaluation=EvaluationConfig(seeds=seeds, num_requests=num_requests, max_repeats=0, keep_awake=False),
+        topology=Topology(
+            device=TierConfig(slowdown=8.0),
+            uplink=LinkConfig(rate=CellularRate(median_bytes_per_s=1e6), delay_s=0.012),
+        ),
+        workload=WorkloadConfig(
+            num_requests=num_requests, rate_per_s=8.0, burst_rate_per_s=40.0, deadline_s=0.3
+        ),
+        evaluation=EvaluationConfig(
+            seeds=seeds, num_requests=num_requests, max_repeats=0, keep_awake=False
+        ),
     )
 
 
 class QueueSystem:
     """Two FIFO queues and links with fixed delays; `scale` multiplies all times."""
 
-    def __init__(self, scenario: Scenario, scale: float = 1.0, released: Policy | None = None) -> None:
+    def __init__(
+        self, scenario: Scenario, scale: float = 1.0, released: Policy | None = None
+    ) -> None:
         self._scenario = scenario
         self._scale = scale
         self._released = released
@@ -66,7 +85,10 @@ class QueueSystem:
         """Run one request, and return the outcomes until the next arrival."""
         self._run(decision)
         if self._next < len(self._requests.arrival_s):
-            return SystemStep(observation=self._observe(), outcomes=self._ended(float(self._requests.arrival_s[self._next])))
+            return SystemStep(
+                observation=self._observe(),
+                outcomes=self._ended(float(self._requests.arrival_s[self._next])),
+            )
         return SystemStep(observation=None, outcomes=self._ended(float("inf")))
 
     def play(self, seed: int, tau: object, count: object) -> SystemStep:
@@ -76,7 +98,9 @@ class QueueSystem:
         self._plays = False
         return SystemStep(observation=None, outcomes=outcomes)
 
-    def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
+    def replay(
+        self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None
+    ) -> tuple[Outcome, ...]:
         """Run the same requests with given decisions; EDGE where there is none."""
         step = self.reset(seed)
         outcomes = list(step.outcomes)
@@ -91,7 +115,10 @@ class QueueSystem:
 
     def _observe(self) -> Observation:
         now_s = float(self._requests.arrival_s[self._next])
-        views = tuple(NodeView(backlog_s=max(0.0, free_s - now_s), num_waiting=0, num_own=0, age_s=0.0) for free_s in self._free_s)
+        views = tuple(
+            NodeView(backlog_s=max(0.0, free_s - now_s), num_waiting=0, num_own=0, age_s=0.0)
+            for free_s in self._free_s
+        )
         link = LinkView(rate_bytes_per_s=1e6, delay_s=UPLINK_S, outstanding_bytes=0.0, age_s=0.0)
         return Observation(
             request_id=self._next,
@@ -119,6 +146,7 @@ class QueueSystem:
                 start_s = max(now_s, self._free_s[tier])
                 queue_s[tier] = start_s - now_s
                 now_s = self._free_s[tier] = start_s + compute_s[tier]
+
         latency_s, deadline_s = now_s - arrival_s, self._scenario.workload.deadline_s
         late = latency_s > deadline_s
         breakdown = Breakdown(
@@ -143,7 +171,9 @@ class QueueSystem:
         self._pending.append((arrival_s + outcome.latency_s, outcome))
 
     def _ended(self, now_s: float) -> tuple[Outcome, ...]:
-        ended = sorted((entry for entry in self._pending if entry[0] <= now_s), key=lambda entry: entry[0])
+        ended = sorted(
+            (entry for entry in self._pending if entry[0] <= now_s), key=lambda entry: entry[0]
+        )
         self._pending = [entry for entry in self._pending if entry[0] > now_s]
         return tuple(outcome for _, outcome in ended)
 
@@ -173,7 +203,10 @@ class ShortestQueue:
         """Do nothing."""
 
     def decide(self, observation: Observation) -> Decision:
-        if observation.nodes[1].backlog_s > self._limit_s and observation.nodes[0].backlog_s < self._limit_s:
+        if (
+            observation.nodes[1].backlog_s > self._limit_s
+            and observation.nodes[0].backlog_s < self._limit_s
+        ):
             return EARLY
         return EDGE if observation.nodes[1].backlog_s < 2 * self._limit_s else SPLIT
 
@@ -200,7 +233,9 @@ class Undecided(Fixed):
 
 
 class Breaking(QueueSystem):
-    """A system that fails during episodes for which `breaks(seed, number of earlier episodes)` is true."""
+    """A system that fails during episodes for which `breaks(seed, number of earlier episodes)` is
+    true.
+    """
 
     def __init__(self, scenario: Scenario, breaks: Callable[[int], bool]) -> None:
         super().__init__(scenario)

@@ -1,1 +1,4 @@
-"""Messages and files of each version of drlctl, in a folder with its number.  `make kept` writes those of the present version."""
+"""Messages and files of each version of drlctl, in a folder with its number.
+
+`make kept` writes those of the present version.
+"""

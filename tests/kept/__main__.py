@@ -1,4 +1,4 @@
-"""Write the folder of the present version anew.  Those of earlier versions never change."""
+"""Write the folder of the present version anew. Those of earlier versions never change."""
 
 from __future__ import annotations
 
@@ -31,7 +31,15 @@ from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.site.site_config import apply_settings, parse_site_config, read_limits
 from tests.drlctl.bundles import make_bundle
 from tests.envs.profiles import make_observation
-from tests.kept.contents import PRESENT, KeptDecisions, KeptMessage, KeptMessages, KeptPredictions, KeptSettings, plain
+from tests.kept.contents import (
+    PRESENT,
+    KeptDecisions,
+    KeptMessage,
+    KeptMessages,
+    KeptPredictions,
+    KeptSettings,
+    plain,
+)
 from tests.runtime.models.onnx_files import paint, write
 from tests.runtime.transport.test_frames import CASES, DECISION
 
@@ -59,22 +67,37 @@ SETTINGS = (
 
 
 def keep_messages(folder: Path) -> None:
-    """Those of tests/runtime/transport/test_frames.py, which has every kind, and one for each codec of tensors."""
+    """Those of tests/runtime/transport/test_frames.py, which has every kind, and one for each codec
+    of tensors.
+    """
     work = Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2)
     tensor = np.maximum(0, np.arange(-16, 16, dtype=np.float32)).reshape(1, 2, 4, 4)
-    every = [*(to_frames(*case) for case in CASES), *(seal(work, pack([tensor], codec)) for codec in CODECS)]
+    every = [
+        *(to_frames(*case) for case in CASES),
+        *(seal(work, pack([tensor], codec)) for codec in CODECS),
+    ]
     kept = []
     for frames in every:
         message, tensors = from_frames(frames)
-        kept.append(KeptMessage(type(message).__name__, list(map(bytes, frames)), plain(message), plain(tensors)))
+        kept.append(
+            KeptMessage(
+                type(message).__name__, list(map(bytes, frames)), plain(message), plain(tensors)
+            )
+        )
     write_lines(folder / "messages.json", KeptMessages(WIRE_VERSION, NOTICE, kept))
 
 
 def keep_model(folder: Path, scratch: Path) -> None:
-    """A classifier of images with random weights, as `drlctl models add` builds it, and its profile."""
+    """A classifier of images with random weights, as `drlctl models add` builds it, and its
+    profile.
+    """
     rng = np.random.default_rng(0)
     shapes = {"first": (4, 3, 3, 3), "second": (4, 4, 3, 3), "last": (4, 2)}
-    file = write(scratch, NETWORK, **{name: rng.normal(0.05, 0.2, shape).astype(np.float32) for name, shape in shapes.items()})
+    file = write(
+        scratch,
+        NETWORK,
+        **{name: rng.normal(0.05, 0.2, shape).astype(np.float32) for name, shape in shapes.items()},
+    )
     options = ModelOptions(data=paint(scratch, blue="blue", red="red"), variants=("fp32", "fp16"))
     model = shutil.copytree(build_spec(add_spec(str(file), options), scratch), folder / "model")
     image = io.BytesIO()
@@ -82,8 +105,13 @@ def keep_model(folder: Path, scratch: Path) -> None:
     engine = Engine(model)
     manifest = engine.manifest
     inputs = [manifest.decode(np.frombuffer(image.getvalue(), np.uint8))]
-    outputs = {variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist() for variant in manifest.variants}
-    write_lines(folder / "answers.json", KeptPredictions(manifest.version, image.getvalue(), outputs))
+    outputs = {
+        variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist()
+        for variant in manifest.variants
+    }
+    write_lines(
+        folder / "answers.json", KeptPredictions(manifest.version, image.getvalue(), outputs)
+    )
     save_profile(profile := build_reference_profile(model), folder / "profile.json")
     write_lines(folder / "profile-values.json", plain(profile))
 
@@ -92,11 +120,18 @@ def keep_bundle(folder: Path) -> None:
     """Its random weights are large, so that its decisions depend on all features."""
     bundle = save_bundle(make_bundle(scale=1.0), folder / "bundle")
     observations = [
-        make_observation(uplink__rate_bytes_per_s=rate, edge__backlog_s=backlog_s, deadline_s=deadline_s)
-        for rate, backlog_s, deadline_s in itertools.product((1e4, 1e5, 1e6, 1e7), (0.0, 0.05, 0.5), (0.05, 0.3))
+        make_observation(
+            uplink__rate_bytes_per_s=rate, edge__backlog_s=backlog_s, deadline_s=deadline_s
+        )
+        for rate, backlog_s, deadline_s in itertools.product(
+            (1e4, 1e5, 1e6, 1e7), (0.0, 0.05, 0.5), (0.05, 0.3)
+        )
     ]
     policy = BundlePolicy(bundle)
-    cases = [(observation, policy.decide(observation), float(policy.compute_scores(observation).max())) for observation in observations]
+    cases = [
+        (observation, policy.decide(observation), float(policy.compute_scores(observation).max()))
+        for observation in observations
+    ]
     write_lines(folder / "decisions.json", KeptDecisions(bundle.manifest.digest, cases))
 
 

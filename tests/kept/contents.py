@@ -58,12 +58,18 @@ class KeptSettings(msgspec.Struct):
 
 
 def plain(value: object) -> Any:
-    """The value as JSON, with the name of every field, also of those that have their default or are sent without a name."""
+    """The value as JSON, with the name of every field, also of those that have their default or are
+    sent without a name.
+    """
     if isinstance(value, msgspec.Struct):
         fields = msgspec.structs.asdict(value).items()
         return {name: plain(part) for name, part in fields if part is not msgspec.UNSET}
     if isinstance(value, np.ndarray):
-        return {"dtype": value.dtype.name, "shape": list(value.shape), "values": value.ravel().tolist()}
+        return {
+            "dtype": value.dtype.name,
+            "shape": list(value.shape),
+            "values": value.ravel().tolist(),
+        }
     if isinstance(value, dict):
         return {str(key): plain(part) for key, part in value.items()}
     if isinstance(value, tuple | list):

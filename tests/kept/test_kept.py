@@ -1,4 +1,6 @@
-"""This version reads the messages and files of every kept version as that version did, or refuses them because a number was raised."""
+"""This version reads the messages and files of every kept version as that version did, or refuses
+them because a number was raised.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +26,28 @@ from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.storage.files import read_json
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.site_config import parse_site_config, read_limits
-from tests.kept.contents import KEPT, PRESENT, KeptDecisions, KeptMessages, KeptPredictions, KeptSettings, plain
+from tests.kept.contents import (
+    KEPT,
+    PRESENT,
+    KeptDecisions,
+    KeptMessages,
+    KeptPredictions,
+    KeptSettings,
+    plain,
+)
 
-EVERY_VERSION = pytest.mark.parametrize("folder", sorted(KEPT.glob("[0-9]*")), ids=lambda folder: folder.name)
+EVERY_VERSION = pytest.mark.parametrize(
+    "folder", sorted(KEPT.glob("[0-9]*")), ids=lambda folder: folder.name
+)
 LASTING = sorted(path.parent for path in KEPT.glob("*/settings.json"))
 """The versions whose sites survive every upgrade: 0.3.0 and all later ones."""
 EVERY_LASTING_VERSION = pytest.mark.parametrize("folder", LASTING, ids=lambda folder: folder.name)
 CHANGED_DEFAULTS = {"0.3.0": (".threads", ".batching.max_batch")}
 """Version -> the ends of the keys that have other defaults now. The changelog must name them."""
-ADVICE = "only add to messages and files (CONTRIBUTING.md); if this version is not released yet, run `make kept`"
+ADVICE = (
+    "only add to messages and files (CONTRIBUTING.md); if this version is not released yet, run"
+    " `make kept`"
+)
 
 
 def json_in(path: Path) -> Any:
@@ -40,10 +55,15 @@ def json_in(path: Path) -> Any:
 
 
 def differences(now: Any, kept: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
-    """(path, value now, kept value) wherever the two differ.  A missing field has the value UNSET."""
+    """(path, value now, kept value) wherever the two differ.
+
+    A missing field has the value UNSET.
+    """
     if isinstance(now, dict) and isinstance(kept, dict):
         for name in now | kept:
-            yield from differences(now.get(name, msgspec.UNSET), kept.get(name, msgspec.UNSET), f"{path}.{name}")
+            yield from differences(
+                now.get(name, msgspec.UNSET), kept.get(name, msgspec.UNSET), f"{path}.{name}"
+            )
     elif isinstance(now, list) and isinstance(kept, list) and len(now) == len(kept):
         for index, both in enumerate(zip(now, kept, strict=True)):
             yield from differences(*both, f"{path}.{index}")
@@ -52,19 +72,31 @@ def differences(now: Any, kept: Any, path: str = "") -> Iterator[tuple[str, Any,
 
 
 def assert_only_grown(value: object, kept: Any, name: str) -> None:
-    assert not [each for each in differences(plain(value), kept, name) if each[2] is not msgspec.UNSET], ADVICE
+    assert not [
+        each for each in differences(plain(value), kept, name) if each[2] is not msgspec.UNSET
+    ], ADVICE
 
 
-def assert_new_fields_are_empty(manifest: msgspec.Struct, path: Path, skipped: frozenset[str]) -> None:
+def assert_new_fields_are_empty(
+    manifest: msgspec.Struct, path: Path, skipped: frozenset[str]
+) -> None:
     """Else the kept version would refuse the same manifest if this version wrote it."""
     written_now = msgspec.json.decode(msgspec.json.encode(manifest))
-    filled = [place for place, now, kept in differences(written_now, json_in(path)) if kept is msgspec.UNSET and now]
+    filled = [
+        place
+        for place, now, kept in differences(written_now, json_in(path))
+        if kept is msgspec.UNSET and now
+    ]
     assert not [place for place in filled if skipped.isdisjoint(place.split("."))], ADVICE
 
 
 def test_every_kind_of_message_has_a_kept_sample() -> None:
-    kept = read_json(PRESENT / "messages.json", KeptMessages, "kept messages", fix="run `make kept`")
-    assert {message.kind for message in kept.messages} == {kind.__name__ for kind in Message.__args__}, "run `make kept`"
+    kept = read_json(
+        PRESENT / "messages.json", KeptMessages, "kept messages", fix="run `make kept`"
+    )
+    assert {message.kind for message in kept.messages} == {
+        kind.__name__ for kind in Message.__args__
+    }, "run `make kept`"
     assert kept.protocol == WIRE_VERSION, "run `make kept`"
 
 
@@ -80,6 +112,7 @@ def test_messages_have_their_values(folder: Path) -> None:
         assert type(message).__name__ == sample.kind
         assert_only_grown(message, sample.values, sample.kind)
         assert_only_grown(tensors, sample.tensors, f"tensors of {sample.kind}")
+
     for frames in refused:
         with pytest.raises(OtherVersion, match="upgrade drlctl on the peer"):
             from_frames(frames)
@@ -91,6 +124,7 @@ def test_the_model_has_its_version_and_gives_its_predictions_at_every_cut(folder
         with pytest.raises(UnknownModel, match="add the model again"):
             load_manifest(folder / "model")
         return
+
     kept = read_json(folder / "answers.json", KeptPredictions, "kept predictions")
     engine = Engine(folder / "model")
     manifest = engine.manifest
@@ -101,7 +135,9 @@ def test_the_model_has_its_version_and_gives_its_predictions_at_every_cut(folder
         for cut in range(manifest.num_stages):
             tensors = engine.run(variant, 0, cut, None, inputs) if cut else inputs
             (output,) = engine.run(variant, cut, manifest.num_stages, 0, tensors)
-            np.testing.assert_allclose(output.ravel(), expected, atol=1e-5 if variant == "fp32" else 1e-2)
+            np.testing.assert_allclose(
+                output.ravel(), expected, atol=1e-5 if variant == "fp32" else 1e-2
+            )
 
 
 @EVERY_VERSION
@@ -109,16 +145,23 @@ def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> N
     kept = read_json(folder / "decisions.json", KeptDecisions, "kept decisions")
     written = json_in(folder / "bundle" / "manifest.json")
     if written["schema"] < BUNDLE_SCHEMA or written["feature_schema"] != FEATURE_SCHEMA:
-        with pytest.raises(InvalidBundle, match=r"train the bundle again|train it with this drlctl"):
+        with pytest.raises(
+            InvalidBundle, match=r"train the bundle again|train it with this drlctl"
+        ):
             load_bundle(folder / "bundle")
         return
+
     bundle = load_bundle(folder / "bundle")
     assert bundle.manifest.digest == kept.digest
-    assert_new_fields_are_empty(bundle.manifest, folder / "bundle" / "manifest.json", frozenset({"provenance"}))
+    assert_new_fields_are_empty(
+        bundle.manifest, folder / "bundle" / "manifest.json", frozenset({"provenance"})
+    )
     policy = BundlePolicy(bundle)
     for observation, decision, score in kept.cases:
         assert policy.decide(observation) == decision, ADVICE
-        assert policy.compute_scores(observation).max() == pytest.approx(score, rel=1e-3, abs=1e-3), ADVICE
+        assert policy.compute_scores(observation).max() == pytest.approx(
+            score, rel=1e-3, abs=1e-3
+        ), ADVICE
     assert len({decision for _, decision, _ in kept.cases}) > 1
 
 
@@ -132,7 +175,9 @@ def test_a_released_bundle_still_opens_with_its_digest_and_its_actions(folder: P
 
 @EVERY_LASTING_VERSION
 def test_a_site_keeps_every_setting_and_default(folder: Path) -> None:
-    """A key that is renamed or merged needs a translation in `_parse_tables` (drlctl/site/site_config.py)."""
+    """A key that is renamed or merged needs a translation in `_parse_tables`
+    (drlctl/site/site_config.py).
+    """
     kept = read_json(folder / "settings.json", KeptSettings, "kept settings")
     stored = plain(parse_site_config(kept.stored))
     complete = plain(parse_site_config(kept.complete))
@@ -145,7 +190,11 @@ def test_a_node_keeps_the_limits_that_an_older_controller_has_sent(folder: Path)
     kept = read_json(folder / "settings.json", KeptSettings, "kept settings")
     limits = decode_limits(kept.limits.encode(), DEFAULT_LIMITS)
     assert limits == read_limits(kept.stored)
-    assert (limits.deadline_s, limits.find_max_similarity("door"), limits.find_max_similarity("till")) == (0.4, 0.6, 0.2)
+    assert (
+        limits.deadline_s,
+        limits.find_max_similarity("door"),
+        limits.find_max_similarity("till"),
+    ) == (0.4, 0.6, 0.2)
     assert (limits.goals.traffic_bytes, limits.goals.energy_joules) == (2e9, 500 * 3600)
 
 
@@ -155,4 +204,6 @@ def test_the_profile_has_its_values(folder: Path) -> None:
         with pytest.raises(InvalidProfile, match="measure it again"):
             load_profile(folder / "profile.json")
         return
-    assert_only_grown(load_profile(folder / "profile.json"), json_in(folder / "profile-values.json"), "profile")
+    assert_only_grown(
+        load_profile(folder / "profile.json"), json_in(folder / "profile-values.json"), "profile"
+    )

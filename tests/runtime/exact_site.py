@@ -1,4 +1,6 @@
-"""A device, an edge and a cloud in virtual time, with exact durations, so that tests can compute their expectations by hand."""
+"""A device, an edge and a cloud in virtual time, with exact durations, so that tests can compute
+their expectations by hand.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,14 @@ from drlctl.runtime.messages import Decided, Decision, Message, Observation, Out
 from drlctl.runtime.node.build import Machine
 from tests.runtime.faults.machines import upstream
 from tests.runtime.faults.network import CLOUD, DEVICE, EDGE, Network, Process
-from tests.runtime.protocol_helpers import Decide, decision, make_device, make_spec, server_of, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    Decide,
+    decision,
+    make_device,
+    make_spec,
+    server_of,
+    tiny_manifest,
+)
 
 ON_DEVICE, ON_EDGE, IN_CLOUD = decision((3, 3)), decision((0, 3)), decision((0, 0))
 PLACES = {DEVICE: ON_DEVICE, EDGE: ON_EDGE, CLOUD: IN_CLOUD}
@@ -26,7 +35,8 @@ DELAY_S = 0.001
 class ExactSite(Network):
     """The full model takes JOB_S on each machine, and a message DELAY_S on each link.
 
-    `policy`: a function, or its only decision. `identities`: changed fields of the nodes' identities, by tier.
+    `policy`: a function, or its only decision. `identities`: changed fields of the nodes'
+    identities, by tier.
     """
 
     names = (DEVICE, EDGE, CLOUD)
@@ -59,16 +69,31 @@ class ExactSite(Network):
 
     def make(self, name: str) -> Machine:
         slowdown = JOB_S / self._manifest.full_reference_s
-        spec = replace(make_spec(name, slowdown, max_waiting=64), has_fixed_times=True, upstream_slowdowns=(slowdown, slowdown))
+        spec = replace(
+            make_spec(name, slowdown, max_waiting=64),
+            has_fixed_times=True,
+            upstream_slowdowns=(slowdown, slowdown),
+        )
         spec = replace(spec, **self._identities.get(name, {}))
         if name == DEVICE:
-            return make_device(fallback=self._ask_policy, spec=spec, max_in_flight=self._max_in_flight, manifest=self._manifest)
+            return make_device(
+                fallback=self._ask_policy,
+                spec=spec,
+                max_in_flight=self._max_in_flight,
+                manifest=self._manifest,
+            )
+
         up = upstream() if name == EDGE and self._has_cloud else None
         return server_of(spec, HostedModels([self._manifest]), up, Downstream())
 
     def time_run(self, name: str, run: Run) -> float:
         self.started[name].append(run.request_id)
-        return self.slowdown * run.slowdown * run.scale * self._manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
+        return (
+            self.slowdown
+            * run.slowdown
+            * run.scale
+            * self._manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
+        )
 
     def time_message(self, send: Send) -> float:
         self.messages.append(send.message)
@@ -79,9 +104,20 @@ class ExactSite(Network):
         return self._policy if isinstance(self._policy, Decision) else self._policy(observation)
 
     def _decide(self, sender: Process, observation: Observation) -> None:
-        self.clock.at(self.clock.now_s, self.tell, Decided(request_id=observation.request_id, decision=self._ask_policy(observation)))
+        self.clock.at(
+            self.clock.now_s,
+            self.tell,
+            Decided(request_id=observation.request_id, decision=self._ask_policy(observation)),
+        )
 
-    def request(self, deadline_s: float = 5.0, *, given: Decision | None = None, number: int = 1, **fields: Any) -> None:
+    def request(
+        self,
+        deadline_s: float = 5.0,
+        *,
+        given: Decision | None = None,
+        number: int = 1,
+        **fields: Any,
+    ) -> None:
         """Send requests now. Their ids count from 0."""
         for _ in range(number):
             self.submit(len(self.sent), given, deadline_s, **fields)
@@ -93,7 +129,9 @@ class ExactSite(Network):
         """Wait until the device has no requests, and return the outcomes in the order of their ids."""
         while self.device.requests:
             self.clock.step()
-        return [outcome for _, responses in sorted(self.outcomes.items()) for _, outcome in responses]
+        return [
+            outcome for _, responses in sorted(self.outcomes.items()) for _, outcome in responses
+        ]
 
     def list_messages(self, kind: type) -> list[Any]:
         return [message for message in self.messages if isinstance(message, kind)]

@@ -17,7 +17,7 @@ class FifoQueue:
         self._running: tuple[float, float] | None = None
 
     def offer(self, job: Run, expected_s: float, expires_at_s: float) -> bool:
-        """Append a job that should take `expected_s`.  False if the queue is full."""
+        """Append a job that should take `expected_s`. False if the queue is full."""
         if len(self._waiting) >= self._max_waiting:
             return False
         self._waiting.append((job, expected_s, expires_at_s))

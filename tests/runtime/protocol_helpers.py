@@ -104,7 +104,11 @@ def server_of(
     """An edge or a cloud."""
     topology = Topology(**{spec.tier: TierConfig(cache=cache)})
     config = NodeConfig(name=spec.name, tier=spec.tier, topology=topology, controller=controller)
-    return assemble(NodeMachine(spec, models, Peers(up), down), config, NodeDependencies(models=models, release=release))
+    return assemble(
+        NodeMachine(spec, models, Peers(up), down),
+        config,
+        NodeDependencies(models=models, release=release),
+    )
 
 
 def device_of(
@@ -120,10 +124,16 @@ def device_of(
     routing: Routing = "home",
     **options: Any,
 ) -> DeviceMachine:
-    """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
+    """A device.
+
+    `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its
+    own.
+    """
     policy = options.pop("policy", None)
     policies = dict.fromkeys(models.in_use, policy) if policy else {}
-    release = options.pop("release", None) or HeldRelease(None, models.in_use, policies, limits=options.pop("limits", DEFAULT_LIMITS))
+    release = options.pop("release", None) or HeldRelease(
+        None, models.in_use, policies, limits=options.pop("limits", DEFAULT_LIMITS)
+    )
     topology = Topology(
         device=TierConfig(cache=options.pop("cache", None), filter=options.pop("filter", None)),
         hedge=options.pop("hedge", True),
@@ -143,12 +153,16 @@ def device_of(
         discover=edges is not None,
     )
     node = NodeMachine(spec, models, Peers(up), Downstream())
-    return assemble(node, config, NodeDependencies(models=models, release=release, trusts=trusts, **options))
+    return assemble(
+        node, config, NodeDependencies(models=models, release=release, trusts=trusts, **options)
+    )
 
 
 def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
-    node = server_of(make_spec(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream())
+    node = server_of(
+        make_spec(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream()
+    )
     if upstream:
         hear_from_upstream(node, 0.6)
     return node
@@ -189,8 +203,13 @@ def make_device(
 
 
 def hear_from_upstream(node: Machine, at_s: float) -> None:
-    telemetry = (NodeTelemetry(tier="edge", backlog_s=0.25, num_waiting=2), NodeTelemetry(tier="cloud", age_s=0.05))
-    node.handle(received(Pong(sequence=0, nodes=telemetry, others_load=1.0), at_s=at_s, source="up"))
+    telemetry = (
+        NodeTelemetry(tier="edge", backlog_s=0.25, num_waiting=2),
+        NodeTelemetry(tier="cloud", age_s=0.05),
+    )
+    node.handle(
+        received(Pong(sequence=0, nodes=telemetry, others_load=1.0), at_s=at_s, source="up")
+    )
 
 
 def decision(cuts: tuple[int, int], exit: int = 1) -> Decision:
@@ -206,23 +225,56 @@ def features() -> np.ndarray:
 
 
 def received(
-    message: Message, tensors: list[np.ndarray] | None = None, *, at_s: float, source: Source = "down", peer: bytes = b"client"
+    message: Message,
+    tensors: list[np.ndarray] | None = None,
+    *,
+    at_s: float,
+    source: Source = "down",
+    peer: bytes = b"client",
 ) -> Received:
     named = {"up": b"", "controller": CONTROLLER}.get(source, peer)
-    return Received(source=source, message=message, payload=pack(tensors or []), num_bytes=100, at_s=at_s, peer=named)
+    return Received(
+        source=source,
+        message=message,
+        payload=pack(tensors or []),
+        num_bytes=100,
+        at_s=at_s,
+        peer=named,
+    )
 
 
-def submit(request_id: int, at_s: float, given: Decision | None = None, deadline_s: float = 1.0, **fields: Any) -> Received:
-    return received(Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields), [image()], at_s=at_s)
+def submit(
+    request_id: int,
+    at_s: float,
+    given: Decision | None = None,
+    deadline_s: float = 1.0,
+    **fields: Any,
+) -> Received:
+    return received(
+        Submit(
+            request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields
+        ),
+        [image()],
+        at_s=at_s,
+    )
 
 
-def work(request_id: int, at_s: float, cuts: tuple[int, int], stage: int, budget_s: float = 1.0, peer: bytes = b"client") -> Received:
+def work(
+    request_id: int,
+    at_s: float,
+    cuts: tuple[int, int],
+    stage: int,
+    budget_s: float = 1.0,
+    peer: bytes = b"client",
+) -> Received:
     tensor = image() if stage == 0 else features()
     message = Work(request_id=request_id, decision=decision(cuts), stage=stage, budget_s=budget_s)
     return received(message, [tensor], at_s=at_s, peer=peer)
 
 
-def computed(request_id: int, started_at_s: float, finished_at_s: float, tensors: list[np.ndarray]) -> Computed:
+def computed(
+    request_id: int, started_at_s: float, finished_at_s: float, tensors: list[np.ndarray]
+) -> Computed:
     """An event with the worker's result, by default logits of exit 1."""
     return Computed(
         request_id=request_id,
@@ -257,7 +309,11 @@ def episode_started(seed: int, at_s: float) -> Received:
 
 def sent(instructions: list[Instruction], target: Source) -> list[Message]:
     """The messages to this target."""
-    return [from_frames(item.frames)[0] for item in instructions if isinstance(item, Send) and item.target == target]
+    return [
+        from_frames(item.frames)[0]
+        for item in instructions
+        if isinstance(item, Send) and item.target == target
+    ]
 
 
 def runs(instructions: list[Instruction]) -> list[Run]:
@@ -265,5 +321,8 @@ def runs(instructions: list[Instruction]) -> list[Run]:
 
 
 def release_move(node: NodeMachine, target: str | None) -> None:
-    """Let an edge's release say that its service is at `target`. The edge acts at its next rollout."""
+    """Let an edge's release say that its service is at `target`.
+
+    The edge acts at its next rollout.
+    """
     node.get_feature(Releases).present = HeldRelease(None, node.models.in_use, None, target)

@@ -15,7 +15,13 @@ from drlctl.runtime.core.queue.capacity import Capacity
 from drlctl.runtime.core.queue.fair_queue import Waiting
 from drlctl.runtime.core.queue.tenant_queue import TenantQueue
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
-from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, ONE_TENANT, Refusal, RefusalReason, TenancyConfig
+from drlctl.runtime.inference.tenancy import (
+    DEFAULT_TENANT,
+    ONE_TENANT,
+    Refusal,
+    RefusalReason,
+    TenancyConfig,
+)
 from drlctl.runtime.transport.codecs.payload import Payload
 
 KEY = Segment(model="m", variant="fp32", start=0, stop=1, exit=None)
@@ -24,7 +30,15 @@ KEY = Segment(model="m", variant="fp32", start=0, stop=1, exit=None)
 def run(request_id: int) -> Run:
     """A job with only an id."""
     return Run(
-        request_id=request_id, model="tiny", variant="fp32", start=0, stop=1, exit=None, payload=Payload(), codec="identity", slowdown=1.0
+        request_id=request_id,
+        model="tiny",
+        variant="fp32",
+        start=0,
+        stop=1,
+        exit=None,
+        payload=Payload(),
+        codec="identity",
+        slowdown=1.0,
     )
 
 
@@ -94,7 +108,7 @@ class Arrival:
 
 @dataclass(kw_only=True)
 class Fate:
-    """The result of a job.  Times are NaN if it did not get so far."""
+    """The result of a job. Times are NaN if it did not get so far."""
 
     arrival: Arrival
     started_at_s: float = math.nan
@@ -120,8 +134,13 @@ def simulate(
     arrivals: Iterable[Arrival],
     batch_s: Callable[[Sequence[Arrival]], float] = lambda rows: sum(row.seconds for row in rows),
 ) -> list[Fate]:
-    """Offer all jobs and run until the queue is empty.  Returns a result for each, in order of arrival."""
-    fates = [Fate(arrival=arrival) for arrival in sorted(arrivals, key=lambda arrival: arrival.at_s)]
+    """Offer all jobs and run until the queue is empty.
+
+    Returns a result for each, in order of arrival.
+    """
+    fates = [
+        Fate(arrival=arrival) for arrival in sorted(arrivals, key=lambda arrival: arrival.at_s)
+    ]
     coming = 0
     ends_at_s = math.inf
     while coming < len(fates) or ends_at_s < math.inf or queue.num_waiting:
@@ -133,9 +152,11 @@ def simulate(
         elif at_s == arrives_at_s:
             _offer(queue, coming, fates[coming])
             coming += 1
+
         jobs, expired = queue.start(at_s)
         for job in expired:
             fates[job.request_id].expired_at_s = at_s
+
         if jobs:
             rows = [fates[job.request_id] for job in jobs]
             ends_at_s = at_s + batch_s([row.arrival for row in rows])
@@ -159,18 +180,34 @@ def _offer(queue: OneModelQueue, request_id: int, fate: Fate) -> None:
     fate.refused = refusal.reason if refusal is not None else None
 
 
-def poisson(tenant: str, load: float, seconds: float, until_s: float, rng: np.random.Generator, **rest: object) -> list[Arrival]:
+def poisson(
+    tenant: str,
+    load: float,
+    seconds: float,
+    until_s: float,
+    rng: np.random.Generator,
+    **rest: object,
+) -> list[Arrival]:
     """Poisson arrivals of equal jobs with this load."""
     number = rng.poisson(load / seconds * until_s)
-    return [Arrival(at_s=float(at_s), seconds=seconds, tenant=tenant, **rest) for at_s in np.sort(rng.uniform(0, until_s, number))]  # type: ignore[arg-type]
+    return [
+        Arrival(at_s=float(at_s), seconds=seconds, tenant=tenant, **rest)
+        for at_s in np.sort(rng.uniform(0, until_s, number))
+    ]  # type: ignore[arg-type]
 
 
 def percentile_s(fates: Iterable[Fate], tenant: str, share: float) -> float:
     """A percentile of the latencies of a tenant's completed jobs."""
-    return float(np.nanpercentile([fate.latency_s for fate in fates if fate.arrival.tenant == tenant], share))
+    return float(
+        np.nanpercentile([fate.latency_s for fate in fates if fate.arrival.tenant == tenant], share)
+    )
 
 
 def busy_fraction(fates: Sequence[Fate], until_s: float) -> float:
     """Share of the time until `until_s` in which the worker is busy."""
-    spans = {(fate.started_at_s, min(fate.ended_at_s, until_s)) for fate in fates if fate.started_at_s < until_s}
+    spans = {
+        (fate.started_at_s, min(fate.ended_at_s, until_s))
+        for fate in fates
+        if fate.started_at_s < until_s
+    }
     return sum(end_s - start_s for start_s, end_s in spans) / until_s

@@ -62,7 +62,9 @@ def test_a_message_can_be_neither_read_nor_changed_on_its_way(keys: Path) -> Non
         Context(str(keys)) as context,
         closing(context.open_router()) as router,
         closing(Wiretap(router.address)) as tap,
-        closing(context.open_dealer(insert_key(tap.address, context.keyring.own.public), own=PEER)) as dealer,
+        closing(
+            context.open_dealer(insert_key(tap.address, context.keyring.own.public), own=PEER)
+        ) as dealer,
     ):
         assert delivered(dealer, router, [b"a secret"])[1] == [b"a secret"]
         assert b"CURVE" in tap.seen
@@ -82,31 +84,43 @@ def test_a_missing_list_allows_nobody(keys: Path) -> None:
     assert keyring.find_holder(PEER.curve_public) is None
 
 
-def test_a_devices_answer_is_refused_counted_and_logged(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_devices_answer_is_refused_counted_and_logged(
+    keys: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     edge = make_node("edge")
     with (
         Context(str(keys)) as context,
-        closing(NodeSockets(context, "tcp://127.0.0.1:*", Permissions("edge", context.keyring), 30.0)) as sockets,
+        closing(
+            NodeSockets(context, "tcp://127.0.0.1:*", Permissions("edge", context.keyring), 30.0)
+        ) as sockets,
         closing(context.open_dealer(sockets.router.address, own=PEER)) as thief,
     ):
-        wait_until(lambda: thief.send(to_frames(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS])), "a connection")
+        wait_until(
+            lambda: thief.send(to_frames(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS])),
+            "a connection",
+        )
         assert sockets.poller.wait(30.0)
         (event,) = sockets.read(sockets.router)
         assert Poller([thief]).wait(30.0)
         assert isinstance(from_frames(thief.recv())[0], Refused)
+
     edge.handle(event)
     assert edge.node.counters["malformed"] == 1
     assert "refused a message: pi is peer" in caplog.text
 
 
 @pytest.mark.parametrize(("roles", "believed"), [(("peer",), ""), (("peer", "edge"), "camera")])
-def test_a_cloud_believes_only_an_edge_that_names_a_device(tmp_path: Path, roles: tuple[Role, ...], believed: str) -> None:
+def test_a_cloud_believes_only_an_edge_that_names_a_device(
+    tmp_path: Path, roles: tuple[Role, ...], believed: str
+) -> None:
     make_keys(tmp_path)
     allow(tmp_path, "sender", PEER.public, roles)
     claim = replace(work(1, 1.0, (0, 0), 0).message, member="camera")
     with (
         Context(str(tmp_path)) as context,
-        closing(NodeSockets(context, "tcp://127.0.0.1:*", Permissions("cloud", context.keyring), 30.0)) as sockets,
+        closing(
+            NodeSockets(context, "tcp://127.0.0.1:*", Permissions("cloud", context.keyring), 30.0)
+        ) as sockets,
         closing(context.open_dealer(sockets.router.address, own=PEER)) as sender,
     ):
         wait_until(lambda: sender.send(to_frames(claim, [LOGITS])), "a connection")
@@ -123,21 +137,36 @@ def test_a_device_gets_no_reply_of_another_by_using_its_request_id() -> None:
 
 
 def test_a_node_sends_no_heartbeats_that_could_abort_libzmq() -> None:
-    with Context() as context, closing(NodeSockets(context, "tcp://127.0.0.1:*", Permissions("edge", None), 30.0)) as sockets:
+    with (
+        Context() as context,
+        closing(
+            NodeSockets(context, "tcp://127.0.0.1:*", Permissions("edge", None), 30.0)
+        ) as sockets,
+    ):
         for source in ("up", "controller"):
             sockets.add(source, sockets.router.address.encode())
-        assert [one.handle.getsockopt(zmq.HEARTBEAT_IVL) for one in (sockets.router, *sockets._dealers.values())] == [0, 0, 0]
+        assert [
+            one.handle.getsockopt(zmq.HEARTBEAT_IVL)
+            for one in (sockets.router, *sockets._dealers.values())
+        ] == [0, 0, 0]
 
 
-def test_an_announcement_has_only_addresses_a_key_and_a_random_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_announcement_has_only_addresses_a_key_and_a_random_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     pytest.importorskip("zeroconf", reason="needs the extra mdns")
     monkeypatch.setattr(Announcer, "_run", lambda _: None)
     monkeypatch.setattr("secrets.token_hex", lambda _: "random")
     mdns = Mock()
     with closing(Announcer("tcp://10.0.0.1:7000", PEER)) as announcer:
         announcer._active(mdns, ["10.0.0.1"])
+
     (info,) = mdns.register_service.call_args.args
-    assert (info.get_name(), info.server, set(info.properties)) == ("edge-random", "edge-random.local.", {b"key", b"at", b"sig"})
+    assert (info.get_name(), info.server, set(info.properties)) == (
+        "edge-random",
+        "edge-random.local.",
+        {b"key", b"at", b"sig"},
+    )
 
 
 @pytest.mark.slow

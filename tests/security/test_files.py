@@ -18,7 +18,9 @@ from drlctl.runtime.keys.keyring import read_token
 from tests.runtime.artifacts.test_fetch import FILE, Source
 
 
-def test_a_node_refuses_a_file_with_another_hash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_refuses_a_file_with_another_hash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("tests.runtime.artifacts.test_fetch.DATA", b"forged")
     file = replace(FILE, num_bytes=len(b"forged"))
     for fetch in (fetch_file, fetch_small):
@@ -26,7 +28,9 @@ def test_a_node_refuses_a_file_with_another_hash(tmp_path: Path, monkeypatch: py
             fetch(Source(), file, ArtifactStore(tmp_path, 100))
 
 
-def test_any_file_of_a_command_is_for_its_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_any_file_of_a_command_is_for_its_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.cli.run", lambda: (tmp_path / "file").touch())
     monkeypatch.setattr(os, "environ", os.environ.copy())
     before = os.umask(0)
@@ -43,6 +47,8 @@ def test_the_services_start_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("token", "stays"), [("a" * 11, False), ("a" * 12, True)])
-def test_a_token_of_under_12_characters_is_replaced(tmp_path: Path, token: str, stays: bool) -> None:
+def test_a_token_of_under_12_characters_is_replaced(
+    tmp_path: Path, token: str, stays: bool
+) -> None:
     (tmp_path / "http.token").write_text(token)
     assert (read_token(tmp_path) == token) == stays

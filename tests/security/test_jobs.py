@@ -23,26 +23,38 @@ from tests.runtime.training.test_invitations import JOB, hand, invitation, parti
 from tests.security.test_members import make_machine
 
 
-@pytest.mark.parametrize(("age_s", "is_valid"), [(-301, False), (-300, True), (300, True), (301, False)])
-def test_a_signature_is_valid_within_five_minutes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_s: float, is_valid: bool) -> None:
+@pytest.mark.parametrize(
+    ("age_s", "is_valid"), [(-301, False), (-300, True), (300, True), (301, False)]
+)
+def test_a_signature_is_valid_within_five_minutes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_s: float, is_valid: bool
+) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
     device = participant(tmp_path)
     hand(device, invitation(age_s=age_s))
     assert bool(device.job) == is_valid
 
 
-def test_a_trainer_signs_again_every_minute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trainer_signs_again_every_minute(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make_keys(tmp_path)
     signed_at_s = []
-    with FitSession(JOB, {"edge": AssignedRole(address="", role="root")}, keys=str(tmp_path)) as session:
+    with FitSession(
+        JOB, {"edge": AssignedRole(address="", role="root")}, keys=str(tmp_path)
+    ) as session:
         for now_s in (0, 59, 61, 122):
             monkeypatch.setattr("time.time", lambda now_s=now_s: now_s)
-            signed_at_s.append(read_invitation(Keyring(tmp_path), session._make_invitation()).signed_at_s)
+            signed_at_s.append(
+                read_invitation(Keyring(tmp_path), session._make_invitation()).signed_at_s
+            )
     assert signed_at_s == [0, 0, 61, 122]
 
 
-def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It repeats the last invitation.  A trainer's question would keep the device in the job too."""
+def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It repeats the last invitation. A trainer's question would keep the device in the job too."""
     now_s = 0
     monkeypatch.setattr("time.time", lambda: now_s)
     device = participant(tmp_path)
@@ -51,21 +63,30 @@ def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(tmp_path: Path, monkeypat
         hand(device, last, now_s)
         device.tick(now_s)
         assert bool(device.job) == (now_s <= 600)
-    assert Permissions("device", None).find_refusal("up", FitQuery(request_id=1, job=JOB.name), None)
+
+    assert Permissions("device", None).find_refusal(
+        "up", FitQuery(request_id=1, job=JOB.name), None
+    )
 
 
 def test_a_trainer_cannot_copy_private_data(tmp_path: Path) -> None:
     copying = FitJob(architecture="centralised", data=DataSpec(private=False))
     make_node_config(tmp_path, make_machine("device")).training.resolve(copying)
     with pytest.raises(NotAllowed, match="private"):
-        make_node_config(tmp_path, make_machine("device"), "fit.data.private = true").training.resolve(copying)
+        make_node_config(
+            tmp_path, make_machine("device"), "fit.data.private = true"
+        ).training.resolve(copying)
 
 
 @pytest.mark.parametrize(("architecture", "cut"), [("centralised", 0), ("split", 1)])
-def test_no_job_copies_the_examples_of_a_joined_device(tmp_path: Path, architecture: str, cut: int) -> None:
+def test_no_job_copies_the_examples_of_a_joined_device(
+    tmp_path: Path, architecture: str, cut: int
+) -> None:
     machine = replace(make_machine("device"), options=NodeOptions(data={"stock": str(tmp_path)}))
     with pytest.raises(NotAllowed, match="stay on this node"):
-        make_node_config(tmp_path, machine).training.resolve(FitJob(architecture=architecture, cut=cut, data=DataSpec(source="stock")))
+        make_node_config(tmp_path, machine).training.resolve(
+            FitJob(architecture=architecture, cut=cut, data=DataSpec(source="stock"))
+        )
 
 
 def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:
@@ -76,8 +97,12 @@ def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:
 
 def test_a_round_gives_a_huge_claim_three_times_the_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     """One step takes a client halfway to its optimum."""
-    monkeypatch.setattr("tests.runtime.training.cluster.examples", lambda client: 10**6 if client else 10)
+    monkeypatch.setattr(
+        "tests.runtime.training.cluster.examples", lambda client: 10**6 if client else 10
+    )
     cluster = flat_cluster(job(tau=TauSpec(tau=1), rounds=1))
     cluster.start()
     cluster.run()
-    np.testing.assert_allclose(cluster.trajectory[0][1], 0.5 * (optimum(0) + 3 * optimum(1)) / 4, atol=1e-6)
+    np.testing.assert_allclose(
+        cluster.trajectory[0][1], 0.5 * (optimum(0) + 3 * optimum(1)) / 4, atol=1e-6
+    )

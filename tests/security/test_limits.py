@@ -24,7 +24,14 @@ from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.sockets import Context
 from drlctl.runtime.transport.tcp import Traffic
-from tests.drlctl.monitoring.test_http_status import TOKEN, Healthy, code_of, connect, make_request, read_all
+from tests.drlctl.monitoring.test_http_status import (
+    TOKEN,
+    Healthy,
+    code_of,
+    connect,
+    make_request,
+    read_all,
+)
 from tests.security.test_promises import read_units
 
 
@@ -37,13 +44,22 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
     node_bytes = inspect.signature(Context.open_router).parameters["stranger_bytes"].default
     phrases = [
         f"files | {guard.MAX_STRANGERS:,} connections, {mib(STRANGER_BYTES)} of traffic",
-        f"| {mib(guard.BUDGET_BYTES)} of unfinished, unread and unsent messages, and {mib(guard.KEY_BYTES)} for each key",
+        (
+            f"| {mib(guard.BUDGET_BYTES)} of unfinished, unread and unsent messages, and"
+            f" {mib(guard.KEY_BYTES)} for each key"
+        ),
         f"protocol | {guard.MAX_STRANGERS:,} connections, {mib(node_bytes)} of traffic",
         f"also {mib(MAX_OPEN_BYTES)} of requests",
-        f"| {http_connection.MAX_CONNECTIONS} connections, or {http_connection.MAX_CONNECTIONS // 4} if",
+        (
+            f"| {http_connection.MAX_CONNECTIONS} connections, or"
+            f" {http_connection.MAX_CONNECTIONS // 4} if"
+        ),
         f"| {http_connection.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies,"
         f" {mib(http_connection.MAX_UNSENT_BYTES)} of",
-        f"at most {http_connection.MAX_HEADERS} headers with {http_connection.MAX_HEADER_BYTES >> 10} KiB",
+        (
+            f"at most {http_connection.MAX_HEADERS} headers with"
+            f" {http_connection.MAX_HEADER_BYTES >> 10} KiB"
+        ),
         f"about {100 * stranger_budget.STRANGER_SHARE:g} % of an HTTP server's time",
         f"bursts of {1000 * stranger_budget.BURST_S:g} ms",
         f"ends within {http_connection.LINGER_S:g} s",
@@ -57,7 +73,9 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
     assert [phrase for phrase in phrases if phrase not in page] == []
 
 
-def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checks_are_rarer_while_all_peers_are_trusted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(guard, "traffic", lambda _: Traffic())
     monkeypatch.setattr(guard, "find_peer", lambda *_: ("", 0))
     make_keys(tmp_path)
@@ -72,10 +90,14 @@ def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatc
 
 
 def make_transport() -> Mock:
-    return Mock(get_extra_info={"peername": ("127.0.0.1", 1), "socket": Mock(fileno=lambda: -1)}.get)
+    return Mock(
+        get_extra_info={"peername": ("127.0.0.1", 1), "socket": Mock(fileno=lambda: -1)}.get
+    )
 
 
-def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_rest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 8)
     connections: set[http_connection.HttpConnection] = set()
     for is_trusted in [True] * 8 + [False] * 8:
@@ -85,7 +107,9 @@ def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_
     assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
 
 
-def test_overload_ends_a_stalled_upload_and_then_the_newest_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overload_ends_a_stalled_upload_and_then_the_newest_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 4)
     connections: set[http_connection.HttpConnection] = set()
     opened = [http_connection.HttpConnection(Mock(), None, connections, Mock()) for _ in range(6)]
@@ -100,7 +124,10 @@ def test_overload_ends_a_stalled_upload_and_then_the_newest_request(monkeypatch:
 def test_a_strangers_body_is_thrown_away() -> None:
     """The refusal comes before the body."""
     api = Mock()
-    with closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, api=api)) as pages, connect(pages) as connection:
+    with (
+        closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, api=api)) as pages,
+        connect(pages) as connection,
+    ):
         connection.sendall(b"POST /v2/models/net/infer HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n")
         assert connection.recv(100).startswith(b"HTTP/1.1 401")
         connection.sendall(bytes(1_000_000) + make_request("/livez", "Connection: close"))
@@ -110,17 +137,26 @@ def test_a_strangers_body_is_thrown_away() -> None:
 
 def test_a_connection_ends_if_it_sends_more_and_does_not_read() -> None:
     body = bytes(20_000_000)
-    with closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/large": lambda _: HttpResponse(body)})) as pages, connect(pages) as deaf:
+    with (
+        closing(
+            HttpStatus("127.0.0.1:0", Healthy(), more={"/large": lambda _: HttpResponse(body)})
+        ) as pages,
+        connect(pages) as deaf,
+    ):
         deaf.sendall(make_request("/large"))
         deaf.recv(1)
         deaf.sendall(make_request("/livez", "Connection: close"))
-        assert code_of(f"{pages.address}/livez") == 200  # so the server has seen the request before this one
+        # So the server has seen the request before this one.
+        assert code_of(f"{pages.address}/livez") == 200
         assert len(read_all(deaf)) < len(body)
 
 
 def test_lines_below_warnings_are_limited_too() -> None:
     budget = LineBudget()
-    records = [logging.makeLogRecord({"levelno": logging.INFO, "created": 0.0}) for _ in range(MAX_NOTES + 5)]
+    records = [
+        logging.makeLogRecord({"levelno": logging.INFO, "created": 0.0})
+        for _ in range(MAX_NOTES + 5)
+    ]
     written = list(filter(budget.filter, records))
     assert len(written) == MAX_NOTES
     assert "left_out" in written[-1].details

@@ -40,7 +40,12 @@ KINDS = ("device", "edge", "cloud", "client", "trainer")
 
 
 def make_machine(tier: Tier) -> Machine:
-    return Machine(controller_key="ab" * 32, controller_host="hub", controller_port=1, membership=Membership(name="pi", tier=tier))
+    return Machine(
+        controller_key="ab" * 32,
+        controller_host="hub",
+        controller_port=1,
+        membership=Membership(name="pi", tier=tier),
+    )
 
 
 def add_member(site: VirtualSite, kind: MemberKind) -> OwnKey:
@@ -58,7 +63,9 @@ def gets_files(site: VirtualSite, key: OwnKey) -> bool:
     return any(tensors for *_, tensors in site.daemon._files.answers())
 
 
-def test_by_default_a_device_serves_only_its_host_and_a_server_has_keys_and_no_pages(tmp_path: Path) -> None:
+def test_by_default_a_device_serves_only_its_host_and_a_server_has_keys_and_no_pages(
+    tmp_path: Path,
+) -> None:
     device = make_node_config(tmp_path, make_machine("device"))
     assert (device.listen, device.keys) == ("tcp://127.0.0.1:7001", "")
     for tier in ("edge", "cloud"):
@@ -77,7 +84,11 @@ def test_a_token_has_the_controllers_public_key_and_its_own_secret(tmp_path: Pat
 def test_a_token_reads_nothing(site: VirtualSite, valid_s: float) -> None:
     key = decode_token(issue_token(site.folder, "edge", valid_s)[0]).key
     assert site.admits(key)
-    for query in (StatusQuery(request_id=1), MembershipQuery(request_id=1), DeviceCall(request_id=1, device="pi", caller=1)):
+    for query in (
+        StatusQuery(request_id=1),
+        MembershipQuery(request_id=1),
+        DeviceCall(request_id=1, device="pi", caller=1),
+    ):
         assert isinstance(site.ask(key, query), Refused)
     assert not gets_files(site, key)
 
@@ -99,24 +110,38 @@ def test_the_commands_revoke_a_token_and_show_who_has_used_it(tmp_path: Path) ->
     site.join(token, "thief")
     assert run("token", "revoke", encode_token(token), "--site", tmp_path).exit_code == 0
     assert "was revoked" in reason(site.join(token, "third"))
-    assert [row["used_by"] for row in json.loads(run("token", "list", "--site", tmp_path, "--json").stdout)] == ["pi, thief"]
+    assert [
+        row["used_by"]
+        for row in json.loads(run("token", "list", "--site", tmp_path, "--json").stdout)
+    ] == ["pi, thief"]
 
 
 def test_only_machines_copy_released_files(site: VirtualSite) -> None:
-    assert [kind for kind in KINDS if gets_files(site, add_member(site, kind))] == ["device", "edge", "cloud"]
+    assert [kind for kind in KINDS if gets_files(site, add_member(site, kind))] == [
+        "device",
+        "edge",
+        "cloud",
+    ]
 
 
 def test_devices_are_told_of_a_person_at_once(site: VirtualSite) -> None:
     token = decode_token(issue_token(site.folder, "trainer", 60)[0]).key
     key = OwnKey(generate_seed())
     assert site.admits(token)
-    site.ask(token, JoinQuery(request_id=1, name="ada", key=key.public, proof=key.sign(to_sign(token.public))))
+    site.ask(
+        token,
+        JoinQuery(request_id=1, name="ada", key=key.public, proof=key.sign(to_sign(token.public))),
+    )
     site.machines["pi"].take_turn()
     assert "ada" in site.machines["pi"].peers
 
 
 def test_only_a_trainer_reads_the_list_of_machines(site: VirtualSite) -> None:
-    assert [kind for kind in KINDS if site.ask(add_member(site, kind), MembershipQuery(request_id=1)).machines] == ["trainer"]
+    assert [
+        kind
+        for kind in KINDS
+        if site.ask(add_member(site, kind), MembershipQuery(request_id=1)).machines
+    ] == ["trainer"]
 
 
 @pytest.mark.slow
@@ -124,7 +149,9 @@ def test_only_a_trainer_reads_the_list_of_machines(site: VirtualSite) -> None:
 def test_no_member_admits_anybody(site: VirtualSite, kind: MemberKind) -> None:
     key = add_member(site, kind)
     friend = OwnKey(generate_seed())
-    query = JoinQuery(request_id=1, name="friend", key=friend.public, proof=friend.sign(to_sign(key.public)))
+    query = JoinQuery(
+        request_id=1, name="friend", key=friend.public, proof=friend.sign(to_sign(key.public))
+    )
     assert "does not know this token" in reason(site.ask(key, query))
     assert not site.admits(friend)
 
@@ -145,11 +172,15 @@ def test_no_member_releases_anything(site: VirtualSite, kind: MemberKind) -> Non
 
 def test_the_first_machine_is_client_trainer_and_operator(site: VirtualSite) -> None:
     for machine in site.machines.values():
-        roles = {holder.key: holder.roles for holder in read_machine(machine.folder).membership.allowed}
+        roles = {
+            holder.key: holder.roles for holder in read_machine(machine.folder).membership.allowed
+        }
         assert roles[site.key.public] == ("client", "trainer", "operator")
 
 
-def test_the_controller_checks_the_hash_of_a_released_file(site: VirtualSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_controller_checks_the_hash_of_a_released_file(
+    site: VirtualSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.undo()  # a virtual site checks no files
     folder = ReleaseFolder(site.folder)
     (folder.store.directory / folder.read(1).release.models[0].manifest.sha256).write_bytes(b"x")
@@ -157,11 +188,18 @@ def test_the_controller_checks_the_hash_of_a_released_file(site: VirtualSite, mo
         site.daemon._source.load_ordered(1)
 
 
-def test_remove_names_an_absent_machine_which_hears_of_it_later(site: VirtualSite, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remove_names_an_absent_machine_which_hears_of_it_later(
+    site: VirtualSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     questions = Mock()
-    questions.ask = lambda: SimpleNamespace(processes={"controller": site.ask(site.key, StatusQuery(request_id=1))})
+    questions.ask = lambda: SimpleNamespace(
+        processes={"controller": site.ask(site.key, StatusQuery(request_id=1))}
+    )
     monkeypatch.setattr("drlctl.operate.removing.Questions", lambda *_: questions)
-    monkeypatch.setattr("drlctl.operate.removing.time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: site.pass_time(2)))
+    monkeypatch.setattr(
+        "drlctl.operate.removing.time",
+        SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: site.pass_time(2)),
+    )
     box = site.machines["box"]
     box.has_link = False
     box.disconnect()
@@ -177,6 +215,7 @@ def test_a_full_disk_of_a_machine_does_not_delay_a_removal(site: VirtualSite) ->
     site.full_disks.add(box.folder)
     with edit_members(site.folder) as members:
         members.remove("pi")
+
     site.pass_time(1)  # the controller tells it
     site.pass_time(1)
     assert box.peers == set()
@@ -186,7 +225,9 @@ def test_a_full_disk_of_a_machine_does_not_delay_a_removal(site: VirtualSite) ->
     assert box.peers == set()
 
 
-def test_join_takes_its_token_from_the_environment_and_gives_up_its_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join_takes_its_token_from_the_environment_and_gives_up_its_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     join = Mock(return_value=make_machine("device"))
     monkeypatch.setattr("drlctl.site.machine.join", join)
     monkeypatch.setattr("drlctl.operate.joined_node.run_machine", Mock(return_value=0))
@@ -202,7 +243,7 @@ def test_join_takes_its_token_from_the_environment_and_gives_up_its_data(tmp_pat
 
 
 def test_all_connections_of_a_key_share_half_of_each_second(site: VirtualSite) -> None:
-    """Each message takes an eighth of a second.  The one that exceeds the share is finished."""
+    """Each message takes an eighth of a second. The one that exceeds the share is finished."""
     answered = []
 
     def answer(_router: object, peer: bytes, _frames: object) -> None:
@@ -216,7 +257,9 @@ def test_all_connections_of_a_key_share_half_of_each_second(site: VirtualSite) -
     assert len(answered) == 5
 
 
-def test_the_controller_logs_a_message_beyond_a_role(site: VirtualSite, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_controller_logs_a_message_beyond_a_role(
+    site: VirtualSite, caplog: pytest.LogCaptureFixture
+) -> None:
     key = add_member(site, "client")
     caplog.clear()
     site.ask(key, FitStop(request_id=1, job="j"))

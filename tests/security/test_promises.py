@@ -1,4 +1,6 @@
-"""Each sentence and table row of docs/reference/security.md has an entry in promises.toml, which names its tests."""
+"""Each sentence and table row of docs/reference/security.md has an entry in promises.toml, which
+names its tests.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +9,20 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PROMISES: dict[str, list[str]] = tomllib.loads(Path(__file__).with_name("promises.toml").read_text())
+PROMISES: dict[str, list[str]] = tomllib.loads(
+    Path(__file__).with_name("promises.toml").read_text()
+)
 
 
 def read_units() -> list[str]:
-    """The sentences, table rows and code blocks of the page, without headings, stars and the targets of links."""
-    text = (ROOT / "docs" / "reference" / "security.md").read_text().partition("## Report a vulnerability")[0]
+    """The sentences, table rows and code blocks of the page, without headings, stars and the
+    targets of links.
+    """
+    text = (
+        (ROOT / "docs" / "reference" / "security.md")
+        .read_text()
+        .partition("## Report a vulnerability")[0]
+    )
     text = re.sub(r"^#.*|^\|.*\n\|-.*|\*\*", "", text, flags=re.MULTILINE)
     text = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", text)
     units = []
@@ -24,7 +34,11 @@ def read_units() -> list[str]:
 
 def exists(test: str) -> bool:
     path, _, function = test.partition("::")
-    return function.startswith("test_") and (ROOT / path).is_file() and f"\ndef {function}(" in (ROOT / path).read_text()
+    return (
+        function.startswith("test_")
+        and (ROOT / path).is_file()
+        and f"\ndef {function}(" in (ROOT / path).read_text()
+    )
 
 
 def test_each_unit_has_one_entry() -> None:

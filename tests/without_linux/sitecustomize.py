@@ -1,4 +1,5 @@
-"""Imitates macOS in each process that has this folder in its PYTHONPATH, by hiding from drlctl what only Linux has.
+"""Imitates macOS in each process that has this folder in its PYTHONPATH, by hiding from drlctl what
+only Linux has.
 
 Libraries keep everything, and the kernel is still Linux.
 """
@@ -7,7 +8,15 @@ import os
 import sys
 import types
 
-LINUX_ONLY = ("sched_getaffinity", "sched_setaffinity", "sched_setscheduler", "SCHED_IDLE", "memfd_create", "eventfd", "pidfd_open")
+LINUX_ONLY = (
+    "sched_getaffinity",
+    "sched_setaffinity",
+    "sched_setscheduler",
+    "SCHED_IDLE",
+    "memfd_create",
+    "eventfd",
+    "pidfd_open",
+)
 
 
 def is_asked_by_drlctl():
@@ -27,7 +36,11 @@ def hide(name):
 
 
 def hide_proc(event, arguments):
-    if event == "open" and str(arguments[0]).startswith(("/proc/", "/sys/")) and is_asked_by_drlctl():
+    if (
+        event == "open"
+        and str(arguments[0]).startswith(("/proc/", "/sys/"))
+        and is_asked_by_drlctl()
+    ):
         raise FileNotFoundError(2, "No such file or directory", arguments[0])
 
 
@@ -39,5 +52,7 @@ class MacSys(types.ModuleType):
 
 
 sys.__class__ = MacSys
-os.__class__ = type("MacOs", (types.ModuleType,), {name: hide(name) for name in LINUX_ONLY if hasattr(os, name)})
+os.__class__ = type(
+    "MacOs", (types.ModuleType,), {name: hide(name) for name in LINUX_ONLY if hasattr(os, name)}
+)
 sys.addaudithook(hide_proc)

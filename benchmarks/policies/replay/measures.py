@@ -1,7 +1,8 @@
-"""Figures that papers publish, computed from simulated requests.  To add one, add a row to MEASURES.
+"""Figures that papers publish, computed from simulated requests. To add one, add a row to MEASURES.
 
-They follow the papers, and so differ from `METRICS`.  A request has a `weight` in means, its `latency_s` lasts until the prediction however
-late that is, and `right` is the probability of a correct prediction.
+They follow the papers, and so differ from `METRICS`. A request has a `weight` in means, its
+`latency_s` lasts until the prediction however late that is, and `right` is the probability of a
+correct prediction.
 """
 
 from __future__ import annotations
@@ -36,21 +37,45 @@ def _median(results: Results, column: str) -> float:
 
 
 def _throughput_per_s(results: Results, _: Results) -> float:
-    """Answers in a second after the first one, when the pipeline is full.  The latencies have a common beginning."""
+    """Answers in a second after the first one, when the pipeline is full.
+
+    The latencies have a common beginning.
+    """
     answered_at_s = results.get_known("latency_s")
     return (len(answered_at_s) - 1) / float(np.ptp(answered_at_s))
 
 
 MEASURES = {
-    "speed_up": PaperMeasure("speed-up", "{:.2f}", True, lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s")),
-    "latency_ms": PaperMeasure("latency", "{:.0f} ms", False, lambda own, _: 1e3 * _mean(own, "latency_s")),
-    "median_latency_ms": PaperMeasure("median latency", "{:.0f} ms", False, lambda own, _: 1e3 * _median(own, "latency_s")),
-    "throughput_per_s": PaperMeasure("throughput", "{:.3f}/s", True, _throughput_per_s, is_saturated=True),
-    "energy_joules": PaperMeasure("energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")),
-    "median_energy_joules": PaperMeasure("median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")),
-    "missed": PaperMeasure("missed deadlines", "{:.0f}", False, lambda own, _: float(own.get_known("miss").sum())),
-    "missed_share": PaperMeasure("missed deadlines", "{:.1%}", False, lambda own, _: _mean(own, "miss")),
+    "speed_up": PaperMeasure(
+        "speed-up",
+        "{:.2f}",
+        True,
+        lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s"),
+    ),
+    "latency_ms": PaperMeasure(
+        "latency", "{:.0f} ms", False, lambda own, _: 1e3 * _mean(own, "latency_s")
+    ),
+    "median_latency_ms": PaperMeasure(
+        "median latency", "{:.0f} ms", False, lambda own, _: 1e3 * _median(own, "latency_s")
+    ),
+    "throughput_per_s": PaperMeasure(
+        "throughput", "{:.3f}/s", True, _throughput_per_s, is_saturated=True
+    ),
+    "energy_joules": PaperMeasure(
+        "energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")
+    ),
+    "median_energy_joules": PaperMeasure(
+        "median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")
+    ),
+    "missed": PaperMeasure(
+        "missed deadlines", "{:.0f}", False, lambda own, _: float(own.get_known("miss").sum())
+    ),
+    "missed_share": PaperMeasure(
+        "missed deadlines", "{:.1%}", False, lambda own, _: _mean(own, "miss")
+    ),
     "accuracy": PaperMeasure("accuracy", "{:.1%}", True, lambda own, _: _mean(own, "right")),
-    "sent_kb": PaperMeasure("sent", "{:.0f} kB", False, lambda own, _: _mean(own, "uplink_bytes") / 1e3),
+    "sent_kb": PaperMeasure(
+        "sent", "{:.0f} kB", False, lambda own, _: _mean(own, "uplink_bytes") / 1e3
+    ),
 }
 """Name in a replay -> measure."""

@@ -33,10 +33,16 @@ from drlctl.runtime.storage.files import write_atomically, write_json
 PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100
 NO_DEADLINE_S = 3600.0
-"""Deadline in the simulator, so that every request gets its prediction.  Policies see the paper's deadlines."""
+"""Deadline in the simulator, so that every request gets its prediction.
+
+Policies see the paper's deadlines.
+"""
 ROUNDING = 1e-9
 AT_ONCE = {"rate_per_s": 1e6, "burst_rate_per_s": 1e6, "calm_s": 1e-3, "burst_s": 1e-3}
-"""A workload whose requests arrive at once.  Its periods are short, because all arrivals of a period are drawn."""
+"""A workload whose requests arrive at once.
+
+Its periods are short, because all arrivals of a period are drawn.
+"""
 
 
 class PlayedRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +56,9 @@ class PlayedRow(msgspec.Struct, frozen=True, kw_only=True):
     decision: str = ""
     """What ran where, most often."""
     kind: str
-    """`paper` for the paper's own method, `policy` for one of drlctl's, `other` for the rest of the paper's rows."""
+    """`paper` for the paper's own method, `policy` for one of drlctl's, `other` for the rest of the
+    paper's rows.
+    """
 
 
 class PlayedExperiment(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +70,13 @@ class PlayedExperiment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_replay(
-    paper: Folder, factories: Mapping[str, HeuristicFactory], more: Sequence[str], *, root: Path, run_name: str | None, progress: Progress
+    paper: Folder,
+    factories: Mapping[str, HeuristicFactory],
+    more: Sequence[str],
+    *,
+    root: Path,
+    run_name: str | None,
+    progress: Progress,
 ) -> RunFolder:
     """`play` every experiment, and write replay.json into a run folder."""
     played = []
@@ -75,19 +89,31 @@ def run_replay(
     return run
 
 
-def play(folder: Folder, experiment: Experiment, factories: Mapping[str, HeuristicFactory], more: Sequence[str] = ()) -> PlayedExperiment:
+def play(
+    folder: Folder,
+    experiment: Experiment,
+    factories: Mapping[str, HeuristicFactory],
+    more: Sequence[str] = (),
+) -> PlayedExperiment:
     """Play every row on the same requests.
 
-    `factories`: policies by name.  Those of `experiment.policies` and `more` choose among all decisions that are accurate enough.
+    `factories`: policies by name. Those of `experiment.policies` and `more` choose among all
+    decisions that are accurate enough.
     Raises InvalidTable for its tables, and InvalidConfig for its settings.
     """
-    tables = [msgspec.structs.replace(table, file=str(folder.find(table.file))) for table in experiment.tables]
+    tables = [
+        msgspec.structs.replace(table, file=str(folder.find(table.file)))
+        for table in experiment.tables
+    ]
     profile = build_table_profile(tables)
     stage = _Stage(folder, experiment, profile)
     policies = tuple(dict.fromkeys((*experiment.policies, *more)))
     players = dict[str, Policy]()
     if clash := {row.name for row in experiment.rows}.intersection(policies):
-        raise InvalidConfig(f"{experiment.name!r} has a row with the name of drlctl's policy {min(clash)!r}; rename the row")
+        raise InvalidConfig(
+            f"{experiment.name!r} has a row with the name of drlctl's policy {min(clash)!r}; rename"
+            " the row"
+        )
     for row in experiment.rows:
         if row.decision is not None:
             players[row.name] = Listed(row.name, stage.decisions(row.decision))
@@ -98,7 +124,10 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
         players[name] = stage.policy(name, factories, accurate)
     baseline = experiment.rows[0].name
     if baseline not in players:
-        raise InvalidConfig(f"the first row of {experiment.name!r}, {baseline!r}, is the baseline: give it a decision or a policy")
+        raise InvalidConfig(
+            f"the first row of {experiment.name!r}, {baseline!r}, is the baseline: give it a"
+            " decision or a policy"
+        )
     played = {name: stage.run(policy) for name, policy in players.items()}
     saturated = played
     if any(MEASURES[key].is_saturated for key in experiment.compare):
@@ -112,9 +141,13 @@ def play(folder: Folder, experiment: Experiment, factories: Mapping[str, Heurist
     def row_of(name: str, published: dict[str, float], kind: str) -> PlayedRow:
         decision = played[name][1] if name in played else ""
         simulated = {key: figure(name, key) for key in experiment.compare if name in played}
-        return PlayedRow(name=name, published=published, simulated=simulated, decision=decision, kind=kind)
+        return PlayedRow(
+            name=name, published=published, simulated=simulated, decision=decision, kind=kind
+        )
 
-    rows = [row_of(row.name, row.published, "paper" if row.own else "other") for row in experiment.rows]
+    rows = [
+        row_of(row.name, row.published, "paper" if row.own else "other") for row in experiment.rows
+    ]
     rows += [row_of(name, {}, "policy") for name in policies]
     return PlayedExperiment(name=experiment.name, compare=experiment.compare, rows=tuple(rows))
 
@@ -139,7 +172,8 @@ class Listed:
 class _WithDeadlines:
     """Shows a policy the paper's deadlines in place of the simulator's.
 
-    If no decision can meet a deadline, the policy sees the earliest one that can be met.  So it hurries, and does not give up.
+    If no decision can meet a deadline, the policy sees the earliest one that can be met. So it
+    hurries, and does not give up.
     """
 
     def __init__(self, policy: Policy, deadlines_s: Sequence[float], decisions: CostModel) -> None:
@@ -155,68 +189,115 @@ class _WithDeadlines:
 
     def decide(self, observation: Observation) -> Decision:
         passed_s = NO_DEADLINE_S - observation.deadline_s
-        deadline_s = self._deadlines_s[(self._first + observation.request_id) % len(self._deadlines_s)]
+        deadline_s = self._deadlines_s[
+            (self._first + observation.request_id) % len(self._deadlines_s)
+        ]
         fastest_s = float(self._predictor.predict_one(observation).latency_s.min()) + ROUNDING
-        return self._policy.decide(msgspec.structs.replace(observation, deadline_s=max(deadline_s - passed_s, fastest_s)))
+        return self._policy.decide(
+            msgspec.structs.replace(observation, deadline_s=max(deadline_s - passed_s, fastest_s))
+        )
 
 
 class _Stage:
     """The simulator of one experiment."""
 
-    def __init__(self, folder: Folder, experiment: Experiment, profile: Profile, *, is_saturated: bool = False) -> None:
+    def __init__(
+        self,
+        folder: Folder,
+        experiment: Experiment,
+        profile: Profile,
+        *,
+        is_saturated: bool = False,
+    ) -> None:
         self._folder = folder
         self._experiment = experiment
         settings = folder.settings(experiment)
         if is_saturated:
             settings = merge_tables(settings, {"workload": AT_ONCE})
+
         workload = settings.get("workload", {})
-        listed = experiment.deadlines_s if isinstance(experiment.deadlines_s, tuple) else tuple(folder.numbers(experiment.deadlines_s))
+        listed = (
+            experiment.deadlines_s
+            if isinstance(experiment.deadlines_s, tuple)
+            else tuple(folder.numbers(experiment.deadlines_s))
+        )
         self.deadlines_s = listed or ((workload["deadline_s"],) if "deadline_s" in workload else ())
         has_thresholds = any(info.exit_taken for info in profile.variants.values())
         exits = {"lossy": {"always": ["all", "confident-exits"]}} if has_thresholds else {}
         self._num_requests = workload.get("num_requests", len(listed) or NUM_REQUESTS)
         if is_saturated and self._num_requests < 2:
-            raise InvalidConfig(f"{experiment.name!r}: a throughput needs two requests or more; raise workload.num_requests")
+            raise InvalidConfig(
+                f"{experiment.name!r}: a throughput needs two requests or more; raise"
+                " workload.num_requests"
+            )
+
         self._num_episodes = 1 if "rate_per_s" in workload else self._num_requests
-        """Without a load, every request has an episode of its own, so that none waits for another."""
-        requests = {"num_requests": self._num_requests // self._num_episodes, "deadline_s": NO_DEADLINE_S}
+        """Without a load, every request has an episode of its own, so that none waits for another.
+        """
+        requests = {
+            "num_requests": self._num_requests // self._num_episodes,
+            "deadline_s": NO_DEADLINE_S,
+        }
         objective = dict.fromkeys(("latency_per_s", "miss", "error", "energy_per_joule"), 0.0)
         objective |= settings.get("objective", {"latency_per_s": 1.0})
-        settings = merge_tables(merge_tables(exits, settings), {"objective": objective, "model": profile.model, "workload": requests})
+        settings = merge_tables(
+            merge_tables(exits, settings),
+            {"objective": objective, "model": profile.model, "workload": requests},
+        )
         self._system = EventSystem(*pair(folder.scenario(experiment, settings), profile))
         shown = {"deadline_s": float(np.median(self.deadlines_s))} if self.deadlines_s else {}
         self.cost_model = msgspec.structs.replace(self._system.cost_model, **shown)
         """Of all decisions."""
 
     def decisions(self, config: DecisionConfig) -> list[Decision]:
-        """The decision of a row, or one for each row of its table.  Raises InvalidConfig for one that the measurements do not have."""
+        """The decision of a row, or one for each row of its table.
+
+        Raises InvalidConfig for one that the measurements do not have.
+        """
         if not config.file:
             return [self._decision(config, CsvRow("", {}))]
-        return [self._decision(config, row) for row in read_rows(self._folder.find(config.file), config.where)]
+        return [
+            self._decision(config, row)
+            for row in read_rows(self._folder.find(config.file), config.where)
+        ]
 
     def _decision(self, config: DecisionConfig, row: CsvRow) -> Decision:
         profile = self._system.profile
         blocks = profile.table_cuts
         variant = row.fill(config.variant) or next(iter(profile.variants))
-        numbers = [row.fill(str(value)) for value in (*config.cuts, blocks[-1] if config.exit is None else config.exit)]
+        numbers = [
+            row.fill(str(value))
+            for value in (*config.cuts, blocks[-1] if config.exit is None else config.exit)
+        ]
         try:
             p, q, end = (blocks.index(int(number)) for number in numbers)
             exit = profile.exit_ends.index(end)
-            decision = Decision(model=profile.model, variant=variant, cuts=(p, q), exit=exit, early_exit=config.early_exit)
+            decision = Decision(
+                model=profile.model,
+                variant=variant,
+                cuts=(p, q),
+                exit=exit,
+                early_exit=config.early_exit,
+            )
             self.cost_model.find(decision)
         except (ValueError, InvalidDecision) as exc:
             exits = ", ".join(str(blocks[end]) for end in profile.exit_ends)
             raise InvalidConfig(
-                f"{row.place or self._experiment.name}: the tables do not have the decision with cuts {', '.join(numbers[:2])}, a prediction"
-                f" after block {numbers[2]}, and variant {variant!r}. They have cuts up to {blocks[-1]}, answers after {exits}, and the"
-                f" variants {', '.join(profile.variants)}; not every variant has every cut"
+                f"{row.place or self._experiment.name}: the tables do not have the decision with"
+                f" cuts {', '.join(numbers[:2])}, a prediction after block {numbers[2]}, and"
+                f" variant {variant!r}. They have cuts up to {blocks[-1]}, answers after {exits},"
+                f" and the variants {', '.join(profile.variants)}; not every variant has every cut"
             ) from exc
         return decision
 
-    def policy(self, name: str, factories: Mapping[str, HeuristicFactory], decisions: CostModel) -> Policy:
+    def policy(
+        self, name: str, factories: Mapping[str, HeuristicFactory], decisions: CostModel
+    ) -> Policy:
         """One of drlctl's policies, which chooses among `decisions`."""
         if name not in factories:
-            raise InvalidConfig(f"{self._experiment.name!r}: {describe_unknown_name('policy', name, factories)}")
+            raise InvalidConfig(
+                f"{self._experiment.name!r}: {describe_unknown_name('policy', name, factories)}"
+            )
         policy = factories[name](decisions, decisions)
         return _WithDeadlines(policy, self.deadlines_s, decisions) if self.deadlines_s else policy
 
@@ -226,15 +307,26 @@ class _Stage:
         most = 1 - self._experiment.min_accuracy
         reference = players.get(self._experiment.as_accurate_as)
         if reference is not None and not isinstance(reference, Listed):
-            raise InvalidConfig(f"{self._experiment.name!r}: as_accurate_as needs a row with a decision; use min_accuracy")
+            raise InvalidConfig(
+                f"{self._experiment.name!r}: as_accurate_as needs a row with a decision; use"
+                " min_accuracy"
+            )
         if reference is not None:
-            most = min(most, max(error[self.cost_model.find(decision)] for decision in reference.decisions))
+            most = min(
+                most, max(error[self.cost_model.find(decision)] for decision in reference.decisions)
+            )
         if most >= 1:
             return self.cost_model
-        kept = [decision for decision, wrong in zip(self.cost_model.decisions, error, strict=True) if wrong <= most + ROUNDING]
+
+        kept = [
+            decision
+            for decision, wrong in zip(self.cost_model.decisions, error, strict=True)
+            if wrong <= most + ROUNDING
+        ]
         if not kept:
             raise InvalidConfig(
-                f"{self._experiment.name!r}: no decision has an accuracy of {1 - most:.1%}; the best is {1 - error.min():.1%}"
+                f"{self._experiment.name!r}: no decision has an accuracy of {1 - most:.1%}; the"
+                f" best is {1 - error.min():.1%}"
             )
         return self.cost_model.restrict(kept)
 
@@ -243,7 +335,10 @@ class _Stage:
         outcomes = [
             outcome
             for seed in range(self._num_episodes)
-            for outcome in sorted(run_episode(self._system, policy, seed).outcomes, key=lambda outcome: outcome.request_id)
+            for outcome in sorted(
+                run_episode(self._system, policy, seed).outcomes,
+                key=lambda outcome: outcome.request_id,
+            )
         ]
         chosen = [outcome.decision for outcome in outcomes if outcome.decision is not None]
         actions = np.array([self.cost_model.find(decision) for decision in chosen])
@@ -261,15 +356,23 @@ class _Stage:
         return one_episode(columns), self._in_words(decision) + share
 
     def _weights(self, actions: np.ndarray, exits: np.ndarray) -> np.ndarray:
-        """Weights of the requests, with which each decision's exits have the shares that they have among all inputs."""
+        """Weights of the requests, with which each decision's exits have the shares that they have
+        among all inputs.
+        """
         model = self.cost_model
         weights = np.ones(len(actions))
-        owners, path_exits, shares = (np.array(getattr(model, f"exit_path_{name}")) for name in ("decision", "exit", "share"))
+        owners, path_exits, shares = (
+            np.array(getattr(model, f"exit_path_{name}")) for name in ("decision", "exit", "share")
+        )
         for action in np.unique(actions):
             mine = actions == action
             for exit in np.unique(exits[mine]):
                 here = mine & (exits == exit)
-                weights[here] = shares[(owners == action) & (path_exits == exit)].sum() * mine.sum() / here.sum()
+                weights[here] = (
+                    shares[(owners == action) & (path_exits == exit)].sum()
+                    * mine.sum()
+                    / here.sum()
+                )
         return weights
 
     def _in_words(self, decision: Decision) -> str:
@@ -284,6 +387,13 @@ class _Stage:
 
 
 def one_episode(columns: Mapping[str, ArrayLike]) -> Results:
-    """The results of a study that has no records: each column has a value for each request, [R].  All costs are 0."""
-    arrays = {name: np.asarray(values, dtype=np.float64)[None, None] for name, values in columns.items()}
-    return Results(seeds=(0,), columns={"cost": np.zeros_like(next(iter(arrays.values()))), **arrays})
+    """The results of a study that has no records: each column has a value for each request, [R].
+
+    All costs are 0.
+    """
+    arrays = {
+        name: np.asarray(values, dtype=np.float64)[None, None] for name, values in columns.items()
+    }
+    return Results(
+        seeds=(0,), columns={"cost": np.zeros_like(next(iter(arrays.values()))), **arrays}
+    )

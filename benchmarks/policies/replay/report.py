@@ -1,4 +1,6 @@
-"""The report of a replay: the paper's figures beside the simulated ones, and who is ahead by how much."""
+"""The report of a replay: the paper's figures beside the simulated ones, and who is ahead by how
+much.
+"""
 
 from __future__ import annotations
 
@@ -15,28 +17,54 @@ EQUAL = 0.005
 
 def replay_report(replay: Replay, played: Sequence[PlayedExperiment]) -> Report:
     """A table for each experiment, who is ahead, and the assumptions."""
-    sections = [Section("", [Text([replay.title])], only="terminal"), Section("", [Text([replay.paper], "soft")])]
+    sections = [
+        Section("", [Text([replay.title])], only="terminal"),
+        Section("", [Text([replay.paper], "soft")]),
+    ]
     for number, each in enumerate(played, 1):
         name = f"experiment-{number}"
         sections.append(Section(each.name, [grid(each, name), Sheet(name, each.rows)]))
-    sections.append(Section("Who is ahead", [Text([line for each in played for line in verdicts(each)], "list")]))
+
+    sections.append(
+        Section(
+            "Who is ahead", [Text([line for each in played for line in verdicts(each)], "list")]
+        )
+    )
     sections.append(Section("", [Text(replay.assumptions, "note", "Assumptions")]))
     return Report(replay.title, sections)
 
 
 def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
-    """One line for each row, with two columns for a measure that the paper published: its figure, and the simulator's."""
-    columns = [(name, published) for name in played.compare for published in (True, False) if not published or _is_published(played, name)]
-    header = [MEASURES[name].title + (", published" if published else "") for name, published in columns]
-    rows = [(row.name, *(_cell(row, *column) for column in columns), row.decision or "-") for row in played.rows]
-    return Grid(name=file_name, header=(played.name, *header, "runs"), rows=tuple(rows), prose="runs")
+    """One line for each row, with two columns for a measure that the paper published: its figure,
+    and the simulator's.
+    """
+    columns = [
+        (name, published)
+        for name in played.compare
+        for published in (True, False)
+        if not published or _is_published(played, name)
+    ]
+    header = [
+        MEASURES[name].title + (", published" if published else "") for name, published in columns
+    ]
+    rows = [
+        (row.name, *(_cell(row, *column) for column in columns), row.decision or "-")
+        for row in played.rows
+    ]
+    return Grid(
+        name=file_name, header=(played.name, *header, "runs"), rows=tuple(rows), prose="runs"
+    )
 
 
 def verdicts(played: PlayedExperiment) -> list[str]:
-    """For each of drlctl's policies, a sentence that compares it with the paper's own method in the simulator."""
+    """For each of drlctl's policies, a sentence that compares it with the paper's own method in the
+    simulator.
+    """
     paper = next(row for row in played.rows if row.kind == "paper")
     if not paper.simulated:
-        return [f"{paper.name} is only published, so nothing can be compared with it in the simulator."]
+        return [
+            f"{paper.name} is only published, so nothing can be compared with it in the simulator."
+        ]
     return [_verdict(played, row, paper) for row in played.rows if row.kind == "policy"]
 
 
@@ -47,9 +75,17 @@ def _verdict(played: PlayedExperiment, row: PlayedRow, paper: PlayedRow) -> str:
     gain = (ours - theirs) / theirs if theirs else ours - theirs
     if not first.more_is_better:
         gain = -gain
-    place = f"as good as {paper.name}" if abs(gain) < EQUAL else f"{abs(gain):.0%} {'ahead of' if gain > 0 else 'behind'} {paper.name}"
+
+    place = (
+        f"as good as {paper.name}"
+        if abs(gain) < EQUAL
+        else f"{abs(gain):.0%} {'ahead of' if gain > 0 else 'behind'} {paper.name}"
+    )
     figures = [
-        f"{MEASURES[name].title} {_text(name, row.simulated[name])} against {_text(name, paper.simulated[name])}"
+        (
+            f"{MEASURES[name].title} {_text(name, row.simulated[name])} against"
+            f" {_text(name, paper.simulated[name])}"
+        )
         + (f" (published: {_text(name, paper.published[name])})" if name in paper.published else "")
         for name in played.compare
     ]

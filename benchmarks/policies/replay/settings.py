@@ -1,4 +1,6 @@
-"""The format of a replay: settings, decisions and published figures of a paper's experiments, in one TOML file."""
+"""The format of a replay: settings, decisions and published figures of a paper's experiments, in
+one TOML file.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,7 @@ class DecisionConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 class RowConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One row of the paper's comparison.  Without decision and policy it is only published."""
+    """One row of the paper's comparison. Without decision and policy it is only published."""
 
     name: str
     """Name of the method."""
@@ -92,15 +94,24 @@ class Experiment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if len(set(names)) < len(names):
             raise ValueError(f"the rows of {self.name!r} need different names, got {names}")
         if self.as_accurate_as and self.as_accurate_as not in names:
-            raise ValueError(f"as_accurate_as of {self.name!r}: {describe_unknown_name('row', self.as_accurate_as, names)}")
+            raise ValueError(
+                f"as_accurate_as of {self.name!r}:"
+                f" {describe_unknown_name('row', self.as_accurate_as, names)}"
+            )
         if sum(row.own for row in self.rows) != 1:
-            raise ValueError(f"one row of {self.name!r} must have own = true, the paper's own method")
+            raise ValueError(
+                f"one row of {self.name!r} must have own = true, the paper's own method"
+            )
+
         for name in (*self.compare, *(name for row in self.rows for name in row.published)):
             if name not in MEASURES:
                 raise ValueError(describe_unknown_name("measure", name, MEASURES))
+
         for row in self.rows:
             if row.decision is not None and row.policy:
-                raise ValueError(f"row {row.name!r} has a decision and a policy; remove one of them")
+                raise ValueError(
+                    f"row {row.name!r} has a decision and a policy; remove one of them"
+                )
 
 
 class Replay(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -130,52 +141,93 @@ class Folder(msgspec.Struct, frozen=True):
     """The user's folder of tables."""
 
     def find(self, file: str) -> Path:
-        """A table, in the folder of the replay or that of the user.  Raises InvalidTable with the address if it is in neither."""
-        of_user = (self.tables / file, self.tables / Path(file).name) if self.tables is not None else ()
+        """A table, in the folder of the replay or that of the user.
+
+        Raises InvalidTable with the address if it is in neither.
+        """
+        of_user = (
+            (self.tables / file, self.tables / Path(file).name) if self.tables is not None else ()
+        )
         for path in (self.path / file, *of_user):
             if path.exists():
                 return path
-        where = f"it is not in {self.tables}" if self.tables is not None else "pass their folder with --tables, or set DRLCTL_TABLES"
-        raise InvalidTable(f"replay {self.name!r} needs the table {file}: {where}. The paper's tables are at {self.replay.tables_from}")
+
+        where = (
+            f"it is not in {self.tables}"
+            if self.tables is not None
+            else "pass their folder with --tables, or set DRLCTL_TABLES"
+        )
+        raise InvalidTable(
+            f"replay {self.name!r} needs the table {file}: {where}. The paper's tables are at"
+            f" {self.replay.tables_from}"
+        )
 
     def numbers(self, column: Column) -> list[float]:
-        """The numbers in a column.  Raises InvalidTable."""
+        """The numbers in a column. Raises InvalidTable."""
         rows = read_rows(self.find(column.file), column.where)
         return [row.number(column.column) * column.scale for row in rows]
 
     def settings(self, experiment: Experiment) -> dict[str, Any]:
-        """The keys of an experiment's scenario, with numbers in place of columns.  Raises InvalidTable for a number from a table."""
+        """The keys of an experiment's scenario, with numbers in place of columns.
+
+        Raises InvalidTable for a number from a table.
+        """
         filled: dict[str, Any] = self._fill(
-            merge_tables(self.replay.scenario, experiment.scenario), f"{self.name}, {experiment.name}: scenario"
+            merge_tables(self.replay.scenario, experiment.scenario),
+            f"{self.name}, {experiment.name}: scenario",
         )
         return filled
 
     def scenario(self, experiment: Experiment, settings: dict[str, Any]) -> Scenario:
-        """A scenario with these keys, by default without hedging.  Raises InvalidConfig with the wrong key."""
+        """A scenario with these keys, by default without hedging.
+
+        Raises InvalidConfig with the wrong key.
+        """
         named = merge_tables({"name": self.name, "topology": {"hedge": False}}, settings)
-        return locate_files(decode_config(named, Scenario, f"{self.path / FILE_NAME}, scenario of {experiment.name!r}"), self.path)
+        return locate_files(
+            decode_config(
+                named, Scenario, f"{self.path / FILE_NAME}, scenario of {experiment.name!r}"
+            ),
+            self.path,
+        )
 
     def _fill(self, value: Any, place: str) -> Any:
-        """The value with numbers in place of columns, which are tables with the keys `file` and `column`."""
+        """The value with numbers in place of columns, which are tables with the keys `file` and
+        `column`.
+        """
         if not isinstance(value, dict):
             return value
         if not {"file", "column"} <= value.keys():
             return {key: self._fill(each, f"{place}.{key}") for key, each in value.items()}
+
         numbers = self.numbers(decode_config(value, Column, place))
         if len(set(numbers)) > 1:
             raise InvalidConfig(
-                f"{place}: {value['file']} has {len(numbers)} rows that fit, with different numbers; choose one with `where`"
+                f"{place}: {value['file']} has {len(numbers)} rows that fit, with different"
+                " numbers; choose one with `where`"
             )
         return numbers[0]
 
 
 def load_replay(name_or_path: str | Path, tables: Path | None = None) -> Folder:
-    """A replay that comes with drlctl, by name, or the one in a folder.  Raises InvalidConfig with the wrong key."""
+    """A replay that comes with drlctl, by name, or the one in a folder.
+
+    Raises InvalidConfig with the wrong key.
+    """
     name = str(name_or_path)
     path = SHIPPED / name if name in shipped_replays() else Path(name)
     if not (path / FILE_NAME).is_file():
-        raise InvalidConfig(f"{describe_unknown_name('replay', name, shipped_replays())}; or give a folder with a file {FILE_NAME}")
-    return Folder(path.absolute().name, decode_config(load_toml(path / FILE_NAME), Replay, str(path / FILE_NAME)), path, tables)
+        raise InvalidConfig(
+            f"{describe_unknown_name('replay', name, shipped_replays())}; or give a folder with a"
+            f" file {FILE_NAME}"
+        )
+
+    return Folder(
+        path.absolute().name,
+        decode_config(load_toml(path / FILE_NAME), Replay, str(path / FILE_NAME)),
+        path,
+        tables,
+    )
 
 
 def shipped_replays() -> tuple[str, ...]:

@@ -1,6 +1,8 @@
-"""The machines of the site: groups of processes with a home folder, a core, and a quota of its time.
+"""The machines of the site: groups of processes with a home folder, a core, and a quota of its
+time.
 
-The first server has the last core of this host.  The other machines, the links and the client share the first.
+The first server has the last core of this host. The other machines, the links and the client share
+the first.
 """
 
 from __future__ import annotations
@@ -27,16 +29,23 @@ START_S = 300.0
 
 
 def make_environment(home: Path) -> dict[str, str]:
-    """The variables of a machine that has all its files in this folder.  It keeps bytecode, as an installed package has."""
+    """The variables of a machine that has all its files in this folder.
+
+    It keeps bytecode, as an installed package has.
+    """
     home.mkdir(parents=True, exist_ok=True)
     dropped = ("XDG_", "DRLCTL_", "PYTHONDONTWRITEBYTECODE")
-    return {name: value for name, value in os.environ.items() if not name.startswith(dropped)} | {"HOME": str(home)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(dropped)} | {
+        "HOME": str(home)
+    }
 
 
 class Machines:
-    """Starts and signals processes.  `stack` ends everything."""
+    """Starts and signals processes. `stack` ends everything."""
 
-    def __init__(self, stack: ExitStack, work: Path, probes_per_s: float, stretch: float = 1.0) -> None:
+    def __init__(
+        self, stack: ExitStack, work: Path, probes_per_s: float, stretch: float = 1.0
+    ) -> None:
         """`probes_per_s`: the speed of the first server (quotas.py); 0 for no quotas."""
         self.work = work
         self.stretch = stretch
@@ -53,12 +62,15 @@ class Machines:
             self._groups[name] = root / f"busy-site-{os.getpid()}-{name}"
             self._groups[name].mkdir()
             stack.callback(self._remove_group, self._groups[name])
+
         self.network = Network(stack)
         stack.callback(self.stop, *SPEEDS)
         stack.callback(self.lift_quotas)
 
     def _remove_group(self, group: Path) -> None:
-        self.wait_until(lambda: not (group / "cgroup.procs").read_text(), f"the end of the processes in {group}")
+        self.wait_until(
+            lambda: not (group / "cgroup.procs").read_text(), f"the end of the processes in {group}"
+        )
         group.rmdir()
 
     def enforce_quotas(self, speeds: dict[str, float]) -> None:
@@ -67,8 +79,13 @@ class Machines:
         by_core: dict[int, dict[Path, float]] = defaultdict(dict)
         for name, group in self._groups.items():
             by_core[self._find_core(name)][group] = speeds[name] * self._probes_per_s
+
         for core, of_groups in by_core.items():
-            self._keepers.append(multiprocessing.get_context("fork").Process(target=keep_speeds, args=(core, of_groups)))
+            self._keepers.append(
+                multiprocessing.get_context("fork").Process(
+                    target=keep_speeds, args=(core, of_groups)
+                )
+            )
             self._keepers[-1].start()
 
     def lift_quotas(self) -> None:
@@ -89,19 +106,47 @@ class Machines:
         enter = f"echo $$ > {self._groups[name]}/cgroup.procs; " if self._groups else ""
         home = self.work / name
         with (self.work / f"{name}.log").open("ab") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE if is_read else log, "stderr": log}
-            line = ("sh", "-ec", enter + 'exec "$@"', "-", "taskset", "-c", self._find_core(name), *command)
-            process = self.network.spawn(host, *line, env=make_environment(home), cwd=home, **streams)
+            streams = {
+                "stdin": subprocess.DEVNULL,
+                "stdout": subprocess.PIPE if is_read else log,
+                "stderr": log,
+            }
+            line = (
+                "sh",
+                "-ec",
+                enter + 'exec "$@"',
+                "-",
+                "taskset",
+                "-c",
+                self._find_core(name),
+                *command,
+            )
+            process = self.network.spawn(
+                host, *line, env=make_environment(home), cwd=home, **streams
+            )
+
         self._processes[name].append(process)
         return process
 
     def _list_processes(self, name: str) -> list[psutil.Process]:
-        parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
+        parents = [
+            psutil.Process(process.pid)
+            for process in self._processes[name]
+            if process.poll() is None
+        ]
         return parents + [child for parent in parents for child in parent.children(recursive=True)]
 
     def read_cpu_s(self, *names: str) -> float:
-        """The CPU time that the processes of these machines have used so far, with their ended children."""
-        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self._list_processes(name)))
+        """The CPU time that the processes of these machines have used so far, with their ended
+        children.
+        """
+        return float(
+            sum(
+                sum(process.cpu_times()[:4])
+                for name in names
+                for process in self._list_processes(name)
+            )
+        )
 
     def signal(self, name: str, number: int) -> list[psutil.Process]:
         """Send a signal to all processes of a machine, and return them."""

@@ -23,14 +23,33 @@ LINES = {
 
 
 def plot_goodput(runs: Sequence[SiteRun], path: Path) -> None:
-    """Draw goodput against load with 95 % intervals, for the systems that have played all LOAD_ROWS.  Without any, it writes nothing."""
+    """Draw goodput against load with 95 % intervals, for the systems that have played all
+    LOAD_ROWS.
+
+    Without any, it writes nothing.
+    """
     figure = Figure((7.2, 3.2), layout="constrained")
-    axes = figure.add_subplot(xlabel="load, relative to the capacity with the full model", ylabel="correct and on time, %", ylim=(0, 100))
+    axes = figure.add_subplot(
+        xlabel="load, relative to the capacity with the full model",
+        ylabel="correct and on time, %",
+        ylim=(0, 100),
+    )
     loads = [SITUATIONS[row].rate_per_s / CAPACITY_PER_S for row in LOAD_ROWS]
     for system, (label, style) in LINES.items():
-        rows = [[run.find_goodput() for run in runs if (run.system, run.situation) == (system, row)] for row in LOAD_ROWS]
+        rows = [
+            [run.find_goodput() for run in runs if (run.system, run.situation) == (system, row)]
+            for row in LOAD_ROWS
+        ]
         if all(rows):
-            axes.errorbar(loads, list(map(fmean, rows)), list(map(compute_margin, rows)), fmt=style, label=label, capsize=3)
+            axes.errorbar(
+                loads,
+                list(map(fmean, rows)),
+                list(map(compute_margin, rows)),
+                fmt=style,
+                label=label,
+                capsize=3,
+            )
+
     if axes.has_data():
         axes.legend(loc="lower left", frameon=False)
         axes.spines[["top", "right"]].set_visible(False)

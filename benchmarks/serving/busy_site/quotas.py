@@ -1,8 +1,9 @@
 """Quotas of processor time that give each machine a steady speed.
 
-A core of a shared host changes its speed within seconds: ResNet-50 took either 58 or 88 ms on ours.  That is more than the systems differ.
-So a process on each core times a small convolution, the probe, and fits the quotas of that core's machines to it.
-No quota helps while a whole core is too slow, so all times are stretched on a slow host.
+A core of a shared host changes its speed within seconds: ResNet-50 took either 58 or 88 ms on ours.
+That is more than the systems differ. So a process on each core times a small convolution, the
+probe, and fits the quotas of that core's machines to it. No quota helps while a whole core is too
+slow, so all times are stretched on a slow host.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ LEAST_QUOTA_US = 1000
 """The kernel refuses less."""
 PROBE_EVERY_S = 0.1
 LEAST_CHANGE = 0.06
-"""Smaller changes leave a quota as it is, because the kernel forgives a group's excess whenever it gets a new quota."""
+"""Smaller changes leave a quota as it is, because the kernel forgives a group's excess whenever it
+gets a new quota.
+"""
 MAX_SLOW_PROBES = 30
 """Consecutive probes for which a core may be too slow without a warning."""
 PROBE = """<ir_version: 8, opset_import: ["": 17]>
@@ -35,17 +38,26 @@ probe (float[1, 64, 14, 14] x) => (float[1, 64, 14, 14] y) { y = Conv<pads = [1,
 @cache
 def _load_probe() -> onnxruntime.InferenceSession:
     model = onnx.parser.parse_model(PROBE)
-    model.graph.initializer.append(onnx.numpy_helper.from_array(np.ones((64, 64, 3, 3), np.float32), "kernel"))
+    model.graph.initializer.append(
+        onnx.numpy_helper.from_array(np.ones((64, 64, 3, 3), np.float32), "kernel")
+    )
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     return onnxruntime.InferenceSession(model.SerializeToString(), options)
 
 
 def time_probe() -> float:
-    """The processor time of the probe on the present core, in seconds.  The first run only fills the caches."""
+    """The processor time of the probe on the present core, in seconds.
+
+    The first run only fills the caches.
+    """
     session = _load_probe()
     feed = {"x": np.ones((1, 64, 14, 14), np.float32)}
-    return median(timeit.repeat(lambda: session.run(None, feed), timer=time.thread_time, number=1, repeat=4)[1:])
+    return median(
+        timeit.repeat(lambda: session.run(None, feed), timer=time.thread_time, number=1, repeat=4)[
+            1:
+        ]
+    )
 
 
 def set_quota(group: Path, share: float) -> None:
@@ -59,7 +71,9 @@ def set_quota(group: Path, share: float) -> None:
 
 
 def keep_speeds(core: int, probes_per_s: dict[Path, float]) -> None:
-    """Give each control group the time for so many probes a second on this core, until the process is ended."""
+    """Give each control group the time for so many probes a second on this core, until the process
+    is ended.
+    """
     os.sched_setaffinity(0, [core])
     recent_s: deque[float] = deque(maxlen=3)
     applied_s = 0.0
@@ -70,7 +84,12 @@ def keep_speeds(core: int, probes_per_s: dict[Path, float]) -> None:
             applied_s = median(recent_s)
             for group, speed in probes_per_s.items():
                 set_quota(group, speed * applied_s)
+
         num_slow = num_slow + 1 if max(probes_per_s.values()) * applied_s > 1 else 0
         if num_slow == MAX_SLOW_PROBES:
-            print("warning: the host is too slow for this run; raise the factor in WORK/stretch, and delete WORK/runs", file=sys.stderr)
+            print(
+                "warning: the host is too slow for this run; raise the factor in WORK/stretch,"
+                " and delete WORK/runs",
+                file=sys.stderr,
+            )
         time.sleep(PROBE_EVERY_S)

@@ -29,7 +29,10 @@ class SiteRun(msgspec.Struct):
     bound: float
     played: Played
     predicted: float | None = None
-    """Percent in time by `drlctl evaluate --site`, from this call's runs of the row.  The last run has it, if the records suffice."""
+    """Percent in time by `drlctl evaluate --site`, from this call's runs of the row.
+
+    The last run has it, if the records suffice.
+    """
 
     def count_right(self) -> float:
         """Percent of the requests that got the untouched model's response in time."""
@@ -40,7 +43,10 @@ class SiteRun(msgspec.Struct):
 
     def count_exact(self) -> float:
         """Percent of the requests with a response on time that says it is exact, and is."""
-        return 100 * fmean(reply.is_in_time and reply.is_same and reply.details["exact"] for reply in self.played.replies)
+        return 100 * fmean(
+            reply.is_in_time and reply.is_same and reply.details["exact"]
+            for reply in self.played.replies
+        )
 
     def find_goodput(self) -> float:
         return 100 * fmean(reply.is_in_time * reply.score for reply in self.played.replies)
@@ -49,40 +55,62 @@ class SiteRun(msgspec.Struct):
         return 100 * fmean(reply.full_score for reply in self.played.replies)
 
     def find_median_ms(self) -> float:
-        return 1e3 * median([reply.latency_s for reply in self.played.replies if reply.is_in_time] or [float("nan")])
+        return 1e3 * median(
+            [reply.latency_s for reply in self.played.replies if reply.is_in_time] or [float("nan")]
+        )
 
     def count_urgent(self) -> float:
-        return 100 * fmean(reply.is_in_time and reply.is_same for reply in self.played.replies if reply.is_urgent)
+        return 100 * fmean(
+            reply.is_in_time and reply.is_same for reply in self.played.replies if reply.is_urgent
+        )
 
     def find_device_cpu_ms(self) -> float:
         return 1e3 * self.played.device_cpu_s / len(self.played.replies)
 
     def find_restart_s(self) -> float:
-        """Time from the start of the killed server to its first response on time; NaN if there was none."""
-        (started_s,) = (fault.end_s for fault in SITUATIONS[self.situation].faults if fault.kind == "killed")
+        """Time from the start of the killed server to its first response on time.
+
+        The result is NaN if there was none.
+        """
+        (started_s,) = (
+            fault.end_s for fault in SITUATIONS[self.situation].faults if fault.kind == "killed"
+        )
         on_time = [reply for reply in self.played.replies if reply.is_in_time]
-        ends_s = [reply.at_s + reply.latency_s for reply in on_time if reply.details["computed_on"] in ("first", "edge", "device+edge")]
+        ends_s = [
+            reply.at_s + reply.latency_s
+            for reply in on_time
+            if reply.details["computed_on"] in ("first", "edge", "device+edge")
+        ]
         return min((end_s - started_s for end_s in ends_s if end_s > started_s), default=math.nan)
 
     def describe(self) -> str:
         played = self.played
         num_changed = sum(reply.is_in_time and not reply.is_same for reply in played.replies)
-        up_kb, down_kb = (num_bytes / len(played.replies) / 1e3 for num_bytes in (played.up_bytes, played.down_bytes))
-        return (
-            f"{self.system}, {self.situation}, seed {self.seed}: {self.count_right():.1f} % of at most {100 * self.bound:.1f},"
-            f" {num_changed} changed, {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal {played.steal:.1%}"
-            f", goodput {self.find_goodput():.1f} of {self.find_full_accuracy():.1f}"
-            + (f", predicted {self.predicted:.1f} %" if self.predicted is not None else "")
+        up_kb, down_kb = (
+            num_bytes / len(played.replies) / 1e3
+            for num_bytes in (played.up_bytes, played.down_bytes)
         )
+        return (
+            f"{self.system}, {self.situation}, seed {self.seed}: {self.count_right():.1f} % of"
+            f" at most {100 * self.bound:.1f}, {num_changed} changed,"
+            f" {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal"
+            f" {played.steal:.1%}, goodput {self.find_goodput():.1f} of"
+            f" {self.find_full_accuracy():.1f}"
+        ) + (f", predicted {self.predicted:.1f} %" if self.predicted is not None else "")
 
 
 def read_runs(folder: Path) -> list[SiteRun]:
-    return [msgspec.json.decode(path.read_bytes(), type=SiteRun) for path in sorted(folder.glob("*.json"))]
+    return [
+        msgspec.json.decode(path.read_bytes(), type=SiteRun)
+        for path in sorted(folder.glob("*.json"))
+    ]
 
 
 def compute_margin(values: Sequence[float]) -> float:
     """Half the width of the mean's 95 % interval; 0 with fewer than three seeds."""
-    return float(stats.t.ppf(0.975, len(values) - 1) * stats.sem(values)) if len(values) >= 3 else 0.0
+    return (
+        float(stats.t.ppf(0.975, len(values) - 1) * stats.sem(values)) if len(values) >= 3 else 0.0
+    )
 
 
 def format_mean(values: Sequence[float]) -> str:
@@ -92,42 +120,74 @@ def format_mean(values: Sequence[float]) -> str:
     return f"{fmean(values):.1f} ± {compute_margin(values):.1f}"
 
 
-def print_table(runs: Sequence[SiteRun], measure: Callable[[SiteRun], float], *, with_bound: bool = False) -> None:
+def print_table(
+    runs: Sequence[SiteRun], measure: Callable[[SiteRun], float], *, with_bound: bool = False
+) -> None:
     systems = [name for name in SYSTEMS if any(run.system == name for run in runs)]
     header = ["situation", *systems, *["bound"] * with_bound]
     print(f"\n| {' | '.join(header)} |\n{'|---' * len(header)}|")
     for situation in SITUATIONS:
         if row := [run for run in runs if run.situation == situation]:
-            cells = [format_mean([measure(run) for run in row if run.system == name]) for name in systems]
+            cells = [
+                format_mean([measure(run) for run in row if run.system == name]) for name in systems
+            ]
             if with_bound:
                 cells.append(f"{100 * fmean({run.seed: run.bound for run in row}.values()):.1f}")
             print(f"| {situation} | {' | '.join(cells)} |")
 
 
 def print_verdict(runs: Sequence[SiteRun]) -> None:
-    """Compare drlctl with the rivals.  A rival counts in a row if it has played all of drlctl's seeds there."""
+    """Compare drlctl with the rivals.
+
+    A rival counts in a row if it has played all of drlctl's seeds there.
+    """
     right = {(run.system, run.situation, run.seed): run.count_right() for run in runs}
-    right |= {("bound", run.situation, run.seed): 100 * run.bound for run in runs if run.system == "drlctl"}
+    right |= {
+        ("bound", run.situation, run.seed): 100 * run.bound
+        for run in runs
+        if run.system == "drlctl"
+    }
     rows = {}
     for situation in SITUATIONS:
         seeds = [run.seed for run in runs if (run.system, run.situation) == ("drlctl", situation)]
-        rivals = [name for name in RIVALS if all((name, situation, seed) in right for seed in seeds)]
+        rivals = [
+            name for name in RIVALS if all((name, situation, seed) in right for seed in seeds)
+        ]
         if seeds and rivals:
-            rows[situation] = {name: fmean(right[name, situation, seed] for seed in seeds) for name in (*rivals, "drlctl", "bound")}
+            rows[situation] = {
+                name: fmean(right[name, situation, seed] for seed in seeds)
+                for name in (*rivals, "drlctl", "bound")
+            }
+
     if not rows:
         return
-    lead, situation = min((row["drlctl"] - max(row.get(name, 0) for name in RIVALS), situation) for situation, row in rows.items())
-    print(f"\ndrlctl's worst row is {situation}, with {lead:+.1f} points against the best rival there.")
-    in_all_rows = [name for name in ("drlctl", *RIVALS, "bound") if all(name in row for row in rows.values())]
-    means = ", ".join(f"{name} {fmean(row[name] for row in rows.values()):.1f}" for name in in_all_rows)
+    lead, situation = min(
+        (row["drlctl"] - max(row.get(name, 0) for name in RIVALS), situation)
+        for situation, row in rows.items()
+    )
+    print(
+        f"\ndrlctl's worst row is {situation}, with {lead:+.1f} points against the best rival"
+        " there."
+    )
+    in_all_rows = [
+        name for name in ("drlctl", *RIVALS, "bound") if all(name in row for row in rows.values())
+    ]
+    means = ", ".join(
+        f"{name} {fmean(row[name] for row in rows.values()):.1f}" for name in in_all_rows
+    )
     print(f"Means of {len(rows)} rows: {means}.")
     if singles := [name for name in in_all_rows if name in SINGLE_TUNINGS]:
         best = max(singles, key=lambda name: fmean(row[name] for row in rows.values()))
-        print(f"The best single HAProxy configuration of {len(singles)} is {best}: {SINGLE_TUNINGS[best]}.")
+        print(
+            f"The best single HAProxy configuration of {len(singles)} is {best}:"
+            f" {SINGLE_TUNINGS[best]}."
+        )
 
 
 def print_targets(runs: Sequence[SiteRun]) -> None:
-    """Check drlctl against the HAProxy that is tuned for each row, on the seeds that both have played."""
+    """Check drlctl against the HAProxy that is tuned for each row, on the seeds that both have
+    played.
+    """
     tuned = {(run.situation, run.seed): run for run in runs if run.system == "haproxy-tuned"}
     pairs: dict[str, list[tuple[SiteRun, SiteRun]]] = {}
     for run in runs:
@@ -139,26 +199,48 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
     def report(is_met: bool, target: str, found: str) -> None:
         print(f"{'met' if is_met else 'MISSED'}: {target} ({found})")
 
-    leads = {row: [own.count_right() - rival.count_right() for own, rival in both] for row, both in pairs.items()}
-    print(f"\nPoints ahead of haproxy-tuned: {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}.")
-    behind = [row for row, points in leads.items() if fmean(points) + compute_margin(points) < -MAX_POINTS_BEHIND]
-    report(not behind, f"no row is clearly more than {MAX_POINTS_BEHIND:g} points behind", ", ".join(behind) or "none")
+    leads = {
+        row: [own.count_right() - rival.count_right() for own, rival in both]
+        for row, both in pairs.items()
+    }
+    print(
+        "\nPoints ahead of haproxy-tuned:"
+        f" {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}."
+    )
+    behind = [
+        row
+        for row, points in leads.items()
+        if fmean(points) + compute_margin(points) < -MAX_POINTS_BEHIND
+    ]
+    report(
+        not behind,
+        f"no row is clearly more than {MAX_POINTS_BEHIND:g} points behind",
+        ", ".join(behind) or "none",
+    )
     mean_lead = fmean(map(fmean, leads.values()))
     report(mean_lead > 0, "the mean is ahead", f"{mean_lead:+.1f}")
     if "mixed" in pairs:
         urgent = fmean(own.count_urgent() for own, _ in pairs["mixed"])
-        report(urgent >= MIN_URGENT_PERCENT, f"{MIN_URGENT_PERCENT:g} % of the urgent requests are on time", f"{urgent:.1f}")
+        report(
+            urgent >= MIN_URGENT_PERCENT,
+            f"{MIN_URGENT_PERCENT:g} % of the urgent requests are on time",
+            f"{urgent:.1f}",
+        )
     for row, name, measure, limit in (
         ("quiet", "the quiet median", SiteRun.find_median_ms, MAX_QUIET_RATIO),
         ("faults", "a restart", SiteRun.find_restart_s, MAX_RESTART_RATIO),
     ):
         if row in pairs:
-            ratio = fmean(measure(own) for own, _ in pairs[row]) / fmean(measure(rival) for _, rival in pairs[row])
+            ratio = fmean(measure(own) for own, _ in pairs[row]) / fmean(
+                measure(rival) for _, rival in pairs[row]
+            )
             report(ratio <= limit, f"{name} takes at most {limit:g} times as long", f"{ratio:.2f}")
 
 
 def print_degradation(runs: Sequence[SiteRun]) -> None:
-    """The tables of the systems that degrade, their means over the ten rows, and each site's lead over its rival."""
+    """The tables of the systems that degrade, their means over the ten rows, and each site's lead
+    over its rival.
+    """
     runs = [run for run in runs if run.system in (*DEGRADING, *DEGRADING.values(), "script-shrink")]
     measures = {
         "on time": SiteRun.count_on_time,
@@ -170,9 +252,13 @@ def print_degradation(runs: Sequence[SiteRun]) -> None:
         print(f"\nPercent of the requests {title}")
         print_table(runs, measure)
         for name in SYSTEMS:
-            rows = [[measure(run) for run in runs if (run.system, run.situation) == (name, row)] for row in TEN_ROWS]
+            rows = [
+                [measure(run) for run in runs if (run.system, run.situation) == (name, row)]
+                for row in TEN_ROWS
+            ]
             if all(rows):
                 print(f"Mean of the ten rows, {name}: {fmean(map(fmean, rows)):.1f}")
+
     goodputs = {(run.system, run.situation, run.seed): run.find_goodput() for run in runs}
     for site, rival in DEGRADING.items():
         leads: dict[str, list[float]] = {}
@@ -180,4 +266,7 @@ def print_degradation(runs: Sequence[SiteRun]) -> None:
             if name == site and (rival, row, seed) in goodputs:
                 leads.setdefault(row, []).append(goodput - goodputs[rival, row, seed])
         if leads:
-            print(f"\nGoodput of {site} ahead of {rival}: {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}.")
+            print(
+                f"\nGoodput of {site} ahead of {rival}:"
+                f" {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}."
+            )

@@ -1,7 +1,8 @@
 """A plain inference server: ONNX Runtime behind HTTP, with one worker and a bounded queue.
 
-With --server it runs on a device.  It then asks the least busy server, and computes itself if that is full, fails, or is silent for half
-of the deadline.  This file uses nothing of drlctl, so it also gives the untouched model's responses.
+With --server it runs on a device. It then asks the least busy server, and computes itself if that
+is full, fails, or is silent for half of the deadline. This file uses nothing of drlctl, so it also
+gives the untouched model's responses.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ MIN_CONFIDENCE, MAX_OVERLAP = 0.25, 0.7
 
 
 class PlainModel:
-    """A classifier with ImageNet's normalisation, or a YOLOv8.  Its input has a fixed size."""
+    """A classifier with ImageNet's normalisation, or a YOLOv8. Its input has a fixed size."""
 
     def __init__(self, file: Path) -> None:
         options = onnxruntime.SessionOptions()
@@ -60,7 +61,10 @@ class PlainModel:
         if not self._is_detector:
             return {"prediction": str(output.argmax()), "objects": []}
         sides = np.tile(image.size, 2)
-        objects = [{"number": number, "corners": ((box / self._side).clip(0, 1) * sides).tolist()} for number, box in find_boxes(output)]
+        objects = [
+            {"number": number, "corners": ((box / self._side).clip(0, 1) * sides).tolist()}
+            for number, box in find_boxes(output)
+        ]
         return {"prediction": None, "objects": objects}
 
 
@@ -83,7 +87,11 @@ def find_boxes(output: np.ndarray) -> list[tuple[int, np.ndarray]]:
     for row in sorted(candidates, key=lambda row: -row[4:].max()):
         number = int(row[4:].argmax())
         box = np.concatenate([row[:2] - row[2:4] / 2, row[:2] + row[2:4] / 2])
-        if all(measure_overlap(box, other) <= MAX_OVERLAP for its_number, other in kept if its_number == number):
+        if all(
+            measure_overlap(box, other) <= MAX_OVERLAP
+            for its_number, other in kept
+            if its_number == number
+        ):
             kept.append((number, box))
     return kept
 
@@ -119,21 +127,32 @@ class Rival:
     async def report_ready(self, _: web.Request) -> web.Response:
         return web.Response()
 
-    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> ResponseBody | None:
+    async def _compute(
+        self, file: bytes, queue: int, *, is_cheap: bool = False
+    ) -> ResponseBody | None:
         if self._num_own >= queue:
             return None
         self._num_own += 1
         try:
-            response = await asyncio.wrap_future(self._worker.submit((self._cheap if is_cheap else self._model).answer, file))
+            response = await asyncio.wrap_future(
+                self._worker.submit((self._cheap if is_cheap else self._model).answer, file)
+            )
         finally:
             self._num_own -= 1
         return response | {"parameters": {"computed_on": self._options.name, "exact": not is_cheap}}
 
-    async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> ResponseBody | None:
+    async def _ask(
+        self, server: str, file: bytes, began_s: float, deadline_s: float
+    ) -> ResponseBody | None:
         if self._options.shrink:
             file = self._model.shrink(file)
         try:
-            async with asyncio.timeout(deadline_s), self._session.post(server, data=file, ssl=self._tls, raise_for_status=True) as reply:
+            async with (
+                asyncio.timeout(deadline_s),
+                self._session.post(
+                    server, data=file, ssl=self._tls, raise_for_status=True
+                ) as reply,
+            ):
                 response: ResponseBody = await reply.json()
                 response["parameters"]["exact"] = not self._options.shrink
                 return response
@@ -146,9 +165,13 @@ class Rival:
         began_s = time.monotonic()
         queue = self._options.queue
         server, sent_at_s = min(self._sent_at_s.items(), key=lambda item: len(item[1]))
-        is_full = len(sent_at_s) >= self._options.room or began_s - min(sent_at_s, default=began_s) > deadline_s / 2
+        is_full = (
+            len(sent_at_s) >= self._options.room
+            or began_s - min(sent_at_s, default=began_s) > deadline_s / 2
+        )
         if is_full and self._num_own < queue:
             return await self._compute(file, queue)
+
         sent_at_s.append(began_s)
         remote = asyncio.create_task(self._ask(server, file, began_s, deadline_s))
         await asyncio.wait([remote], timeout=deadline_s / 2)
@@ -156,7 +179,10 @@ class Rival:
             return remote.result()
         if time.monotonic() - began_s > deadline_s / 10:  # too late to wait behind another request
             queue = 1
-        for attempt in asyncio.as_completed([remote, asyncio.create_task(self._compute(file, queue))]):
+
+        for attempt in asyncio.as_completed(
+            [remote, asyncio.create_task(self._compute(file, queue))]
+        ):
             if response := await attempt:
                 return response
         return None
@@ -166,7 +192,12 @@ async def serve(options: argparse.Namespace) -> None:
     async with ClientSession() as session:
         rival = Rival(options, session)
         app = web.Application()
-        app.add_routes([web.post("/v2/models/{model}/infer", rival.infer), web.get("/ready", rival.report_ready)])
+        app.add_routes(
+            [
+                web.post("/v2/models/{model}/infer", rival.infer),
+                web.get("/ready", rival.report_ready),
+            ]
+        )
         runner = web.AppRunner(app, access_log=None, handler_cancellation=True)
         await runner.setup()
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -184,7 +215,13 @@ if __name__ == "__main__":
     parser.add_argument("port", type=int, help="for HTTP; the next one is for HTTPS")
     parser.add_argument("queue", type=int, help="most requests that it computes or queues")
     parser.add_argument("--server", action="append", default=[], metavar="URL")
-    parser.add_argument("--room", type=int, default=4, help="requests on a server from which the device helps")
-    parser.add_argument("--cheap", type=Path, help="the model for requests whose header Backend ends in -cheap")
-    parser.add_argument("--shrink", action="store_true", help="send images with the size of the model's input")
+    parser.add_argument(
+        "--room", type=int, default=4, help="requests on a server from which the device helps"
+    )
+    parser.add_argument(
+        "--cheap", type=Path, help="the model for requests whose header Backend ends in -cheap"
+    )
+    parser.add_argument(
+        "--shrink", action="store_true", help="send images with the size of the model's input"
+    )
     asyncio.run(serve(parser.parse_args()))

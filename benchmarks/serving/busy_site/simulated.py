@@ -1,10 +1,13 @@
-"""The situations of the busy site in virtual time, for developing the dispatcher.  Live runs must confirm what it shows.
+"""The situations of the busy site in virtual time, for developing the dispatcher.
+
+Live runs must confirm what it shows.
 
     python -m benchmarks.serving.busy_site.simulated WORK --traces UPLINKS.jsonl.gz
 
-WORK is a folder that benchmarks.serving.busy_site has filled.  The state machines and the pretrained policy are those of a real site.
-SIMULATED: compute times scatter by NOISE, the uplink is a queue without TCP, and handling a request takes no CPU time.
-Agreement is that of each response's lossy choice in the build, and 0 for a miss.  `--without` removes actions, for an ablation.
+WORK is a folder that benchmarks.serving.busy_site has filled. The state machines and the pretrained
+policy are those of a real site. SIMULATED: compute times scatter by NOISE, the uplink is a queue
+without TCP, and handling a request takes no CPU time. Agreement is that of each response's lossy
+choice in the build, and 0 for a miss. `--without` removes actions, for an ablation.
 """
 
 from __future__ import annotations
@@ -22,7 +25,16 @@ import numpy as np
 from msgspec.structs import replace
 
 from benchmarks.serving.busy_site.inputs import find_model_folder
-from benchmarks.serving.busy_site.situations import DEADLINE_S, SERVER_S, SITUATIONS, STEP_S, TEN_ROWS, Arrival, Fault, Situation
+from benchmarks.serving.busy_site.situations import (
+    DEADLINE_S,
+    SERVER_S,
+    SITUATIONS,
+    STEP_S,
+    TEN_ROWS,
+    Arrival,
+    Fault,
+    Situation,
+)
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
@@ -31,7 +43,17 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import SCENARIO, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.losses import EXITS, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.core.events import CancelRun, Computed, ConnectionChanged, Event, Instruction, Note, Run, Send, Tick
+from drlctl.runtime.core.events import (
+    CancelRun,
+    Computed,
+    ConnectionChanged,
+    Event,
+    Instruction,
+    Note,
+    Run,
+    Send,
+    Tick,
+)
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
@@ -63,21 +85,36 @@ ACTIONS: dict[str, Callable[[Manifest, Decision], bool]] = {
 class SiteModel:
     """A model in the work folder, with its pretrained policy."""
 
-    def __init__(self, work: Path, name: str, max_similarity: float, degrades: bool, without: Sequence[str]) -> None:
+    def __init__(
+        self, work: Path, name: str, max_similarity: float, degrades: bool, without: Sequence[str]
+    ) -> None:
         folder = find_model_folder(work, name)
         self.scenario = load_scenario(
-            SCENARIO, settings=[f"workload.max_similarity={max_similarity}", *['lossy.under_pressure=["all"]'] * degrades]
+            SCENARIO,
+            settings=[
+                f"workload.max_similarity={max_similarity}",
+                *['lossy.under_pressure=["all"]'] * degrades,
+            ],
         )
         self.manifest = load_manifest(folder)
         self.profile = measure_reference(folder, self.scenario)
         self.policy = make_general_policy(self.profile, self.scenario)
         costs = self.policy.cost_model
-        kept = [each for each in costs.decisions if not any(ACTIONS[action](self.manifest, each) for action in without)]
+        kept = [
+            each
+            for each in costs.decisions
+            if not any(ACTIONS[action](self.manifest, each) for action in without)
+        ]
         self.policy = ModelPolicy(self.policy.bundle.replace_cost_model(costs.restrict(kept)))
+
         # Withdrawing them takes the lossy ones from the device's backups too.
-        before, after = ({name_choice(find_techniques(self.manifest, each)) for each in part} for part in (costs.decisions, kept))
+        before, after = (
+            {name_choice(find_techniques(self.manifest, each)) for each in part}
+            for part in (costs.decisions, kept)
+        )
         self.limits = RequestLimits(
-            allowance=replace(self.scenario.allowance, withdrawn=frozenset(before - after)), goals=self.scenario.device_goals
+            allowance=replace(self.scenario.allowance, withdrawn=frozenset(before - after)),
+            goals=self.scenario.device_goals,
         )
 
 
@@ -101,12 +138,24 @@ class Host(VirtualNode):
         self._running = None
         if self._name in servers:
             return build_machine(
-                NodeConfig(name=self._name, tier="edge", topology=model.scenario.topology), NodeDependencies(models=models)
+                NodeConfig(name=self._name, tier="edge", topology=model.scenario.topology),
+                NodeDependencies(models=models),
             )
-        config = NodeConfig(name=self._name, tier="device", topology=model.scenario.topology, upstream=servers[0], other_edges=servers[1:])
-        release = HeldRelease(None, models.in_use, {model.manifest.model: RunningPolicy(model.policy)})
+
+        config = NodeConfig(
+            name=self._name,
+            tier="device",
+            topology=model.scenario.topology,
+            upstream=servers[0],
+            other_edges=servers[1:],
+        )
+        release = HeldRelease(
+            None, models.in_use, {model.manifest.model: RunningPolicy(model.policy)}
+        )
         device = build_machine(config, NodeDependencies(models=models, release=release))
-        device.node.limits = replace(model.limits, max_similarity=self._site.situation.max_similarity)
+        device.node.limits = replace(
+            model.limits, max_similarity=self._site.situation.max_similarity
+        )
         return device
 
     def handle(self, event: Event) -> None:
@@ -117,12 +166,25 @@ class Host(VirtualNode):
             self._clock.at(WARM_S + fault.end_s + 1e-6, self.handle, event)
 
     def _do_chores(self) -> None:
-        """Report the node's speed.  An idle node measures it again, as a slow one does on a real site."""
+        """Report the node's speed.
+
+        An idle node measures it again, as a slow one does on a real site.
+        """
         now_s = self._clock.now_s
         manifest = self._site.model.manifest
         share = self._site.find_cpu_share(self._name, now_s)
-        if share and self._running is None and now_s - self._idle_since_s > CHECK_S + self._slowdown * manifest.full_reference_s / share:
-            self._speed.set_measured(Speed(((manifest.full_variant, self._slowdown / share),), decoding=self._slowdown / share))
+        if (
+            share
+            and self._running is None
+            and now_s - self._idle_since_s
+            > CHECK_S + self._slowdown * manifest.full_reference_s / share
+        ):
+            self._speed.set_measured(
+                Speed(
+                    ((manifest.full_variant, self._slowdown / share),),
+                    decoding=self._slowdown / share,
+                )
+            )
             self._idle_since_s = now_s
         if (speed := self._speed.report(manifest.full_variant, now_s)) is not None:
             self.handle(Tick(at_s=now_s, speeds={manifest.version: speed}))
@@ -135,7 +197,9 @@ class Host(VirtualNode):
             case Run():
                 self._compute(instruction)
             case CancelRun() if self._running is not None:
-                self._running = replace(self._running, error="cancelled", finished_at_s=self._clock.now_s)
+                self._running = replace(
+                    self._running, error="cancelled", finished_at_s=self._clock.now_s
+                )
                 self._clock.at(self._clock.now_s + HANDLING_S, self._finish, self._running, 0.0)
             case Note(level="error"):
                 raise RuntimeError(instruction.details)
@@ -143,20 +207,35 @@ class Host(VirtualNode):
     def _compute(self, run: Run) -> None:
         now_s = self._clock.now_s
         manifest = self._site.model.manifest
-        reference_s = run.scale * manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
+        reference_s = run.scale * manifest.sum_reference_s(
+            run.variant, run.start, run.stop, run.exit
+        )
         if manifest.images is not None and run.start == 0:
             reference_s += manifest.images.estimate_reference_s(len(run.payload.frames[0]))
         if run.stop == 0 and is_for_images(run.codec):
-            reference_s += self._site.model.profile.variants[run.variant].codecs[run.codec].encode_s["device"][0]
+            reference_s += (
+                self._site.model.profile.variants[run.variant]
+                .codecs[run.codec]
+                .encode_s["device"][0]
+            )
+
         work_s = self._slowdown * reference_s * self._site.rng.lognormvariate(0, NOISE)
         end_s = find_end_s(partial(self._site.find_cpu_share, self._name), now_s, work_s)
         variant = manifest.variants[run.variant]
         specs = variant.cuts[run.stop] if run.exit is None else variant.outputs[run.exit]
         payload = pack([np.zeros(spec.shape, spec.dtype) for spec in specs])
         if run.stop == 0 and is_for_images(run.codec):
-            payload = pack([manifest.decode(np.frombuffer(run.payload.frames[0], np.uint8))], run.codec)
+            payload = pack(
+                [manifest.decode(np.frombuffer(run.payload.frames[0], np.uint8))], run.codec
+            )
+
         self._running = Computed(
-            request_id=run.request_id, payload=payload, exit=run.exit, started_at_s=now_s, finished_at_s=end_s, at_s=end_s
+            request_id=run.request_id,
+            payload=payload,
+            exit=run.exit,
+            started_at_s=now_s,
+            finished_at_s=end_s,
+            at_s=end_s,
         )
         self._clock.at(end_s, self._finish, self._running, reference_s)
 
@@ -165,7 +244,13 @@ class Host(VirtualNode):
             self._running = None
             self._idle_since_s = now_s = self._clock.now_s
             timing = Timing(now_s - done.started_at_s, reference_s)
-            self._speed.add(self._site.model.manifest.full_variant, timing, Timing(0.0, 0.0), now_s, is_alone=True)
+            self._speed.add(
+                self._site.model.manifest.full_variant,
+                timing,
+                Timing(0.0, 0.0),
+                now_s,
+                is_alone=True,
+            )
             self.handle(done)
 
 
@@ -178,9 +263,16 @@ def find_end_s(speed_at: Callable[[float], float], at_s: float, amount: float) -
 
 
 class VirtualSite:
-    """One run.  `slowdown`: the first server's times, relative to the models' reference times."""
+    """One run. `slowdown`: the first server's times, relative to the models' reference times."""
 
-    def __init__(self, model: SiteModel, slowdown: float, situation: Situation, rates_mbit: list[float], seed: int) -> None:
+    def __init__(
+        self,
+        model: SiteModel,
+        slowdown: float,
+        situation: Situation,
+        rates_mbit: list[float],
+        seed: int,
+    ) -> None:
         self.model = model
         self.slowdown = slowdown
         self.situation = situation
@@ -193,32 +285,61 @@ class VirtualSite:
 
     def find_fault(self, name: str, at_s: float) -> Fault | None:
         faults = self.situation.faults if name == "first" else ()
-        return next((one for one in faults if one.start_s <= at_s - WARM_S < one.end_s + RESTART_S * (one.kind == "killed")), None)
+        return next(
+            (
+                one
+                for one in faults
+                if one.start_s <= at_s - WARM_S < one.end_s + RESTART_S * (one.kind == "killed")
+            ),
+            None,
+        )
 
     def find_cpu_share(self, name: str, at_s: float) -> float:
         fault = self.find_fault(name, at_s)
         return 1.0 if fault is None else (fault.kind == "shared") / (1 + fault.num_neighbours)
 
     def _find_rate(self, at_s: float) -> float:
-        return 125_000 * self._rates_mbit[min(max(0, int((at_s - WARM_S) / STEP_S)), len(self._rates_mbit) - 1)]
+        return (
+            125_000
+            * self._rates_mbit[
+                min(max(0, int((at_s - WARM_S) / STEP_S)), len(self._rates_mbit) - 1)
+            ]
+        )
 
     def deliver(self, sender: str, send: Send) -> None:
         if isinstance(send.message, Outcome):
             self._outcomes.append(send.message)
         if send.peer.decode() not in self.hosts:  # a client, or a device has no edge yet
             return
+
         at_s = self.clock.now_s
         if send.target == "up":
-            at_s = self._link_free_at_s = find_end_s(self._find_rate, max(at_s, self._link_free_at_s), 1.05 * send.num_bytes + 100)
+            at_s = self._link_free_at_s = find_end_s(
+                self._find_rate, max(at_s, self._link_free_at_s), 1.05 * send.num_bytes + 100
+            )
+
         source = "down" if send.target == "up" else "up"
         at_s += self.situation.round_trip_s / 2 + HANDLING_S
-        self.clock.at(at_s, self.hosts[send.peer.decode()].receive, source, sender.encode(), send.message, send.payload, send.num_bytes)
+        self.clock.at(
+            at_s,
+            self.hosts[send.peer.decode()].receive,
+            source,
+            sender.encode(),
+            send.message,
+            send.payload,
+            send.num_bytes,
+        )
 
     def _connect(self, server: str, is_open: bool) -> None:
         self.hosts[server].machine = self.hosts[server].build()
         for name in self.situation.devices:
             self.hosts[name].handle(
-                ConnectionChanged(source="up", peer=server.encode(), change="opened" if is_open else "closed", at_s=0.0)
+                ConnectionChanged(
+                    source="up",
+                    peer=server.encode(),
+                    change="opened" if is_open else "closed",
+                    at_s=0.0,
+                )
             )
 
     def play(self, arrivals: list[Arrival]) -> list[Outcome]:
@@ -229,56 +350,102 @@ class VirtualSite:
             if fault.kind == "killed":
                 self.clock.at(WARM_S + fault.start_s, self._connect, "first", False)
                 self.clock.at(WARM_S + fault.end_s + RESTART_S, self._connect, "first", True)
-        first = [Arrival(0.6 * index - 2.4, device, arrivals[0].file) for index in range(4) for device in range(self.situation.num_devices)]
+
+        first = [
+            Arrival(0.6 * index - 2.4, device, arrivals[0].file)
+            for index in range(4)
+            for device in range(self.situation.num_devices)
+        ]
         for number, arrival in enumerate([*arrivals, *first]):
-            submit = Submit(request_id=number, model=self.model.manifest.model, deadline_s=arrival.deadline_s)
+            submit = Submit(
+                request_id=number, model=self.model.manifest.model, deadline_s=arrival.deadline_s
+            )
             device = self.hosts[self.situation.devices[arrival.device]]
-            self.clock.at(WARM_S + arrival.at_s, device.receive, "down", b"client", submit, self._read(arrival.file))
+            self.clock.at(
+                WARM_S + arrival.at_s,
+                device.receive,
+                "down",
+                b"client",
+                submit,
+                self._read(arrival.file),
+            )
+
         while len(self._outcomes) < len(arrivals) + len(first):
             self.clock.step()
         return [outcome for outcome in self._outcomes if outcome.request_id < len(arrivals)]
 
     def _read(self, file: Path) -> Payload:
         if file.suffix == ".json":
-            return pack([np.zeros(json.loads(file.read_text())["inputs"][0]["shape"], self.model.manifest.input.dtype)])
+            return pack(
+                [
+                    np.zeros(
+                        json.loads(file.read_text())["inputs"][0]["shape"],
+                        self.model.manifest.input.dtype,
+                    )
+                ]
+            )
         return pack([np.fromfile(file, np.uint8)])
 
 
 def count_on_time(outcomes: list[Outcome]) -> float:
-    return 100 * fmean(one.status == "ok" and one.latency_s + HANDLING_S <= one.deadline_s for one in outcomes)
+    return 100 * fmean(
+        one.status == "ok" and one.latency_s + HANDLING_S <= one.deadline_s for one in outcomes
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("work", type=Path)
-    parser.add_argument("--traces", type=Path, help="measured uplinks with outages [default: no row mobile]")
+    parser.add_argument(
+        "--traces", type=Path, help="measured uplinks with outages [default: no row mobile]"
+    )
     parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=TEN_ROWS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43, 44, 45])
     parser.add_argument("--degrade", action="store_true", help="turn on graceful degradation")
     parser.add_argument("--without", nargs="+", choices=ACTIONS, default=[])
     given = parser.parse_args()
-    load_model = cache(partial(SiteModel, given.work, degrades=given.degrade, without=given.without))
+    load_model = cache(
+        partial(SiteModel, given.work, degrades=given.degrade, without=given.without)
+    )
     manifest = load_manifest(find_model_folder(given.work, "classifier"))
     assert manifest.images is not None
-    slowdown = SERVER_S / (manifest.full_reference_s + manifest.images.estimate_reference_s((given.work / "small/0.jpg").stat().st_size))
+    slowdown = SERVER_S / (
+        manifest.full_reference_s
+        + manifest.images.estimate_reference_s((given.work / "small/0.jpg").stat().st_size)
+    )
     print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover   exact  agreement")
     for row in given.situations:
         situation = SITUATIONS[row]
         if situation.uplink_mbit is None and given.traces is None:
             continue
+
         model = load_model(situation.model, situation.max_similarity)
         outcomes = []
         for seed in given.seeds:
-            site = VirtualSite(model, slowdown, situation, situation.draw_rates(given.traces, seed), seed)
+            site = VirtualSite(
+                model, slowdown, situation, situation.draw_rates(given.traces, seed), seed
+            )
             outcomes += site.play(situation.draw_arrivals(given.work, seed))
+
         urgent = count_on_time([one for one in outcomes if one.deadline_s == DEADLINE_S])
         offloaded = 100 * fmean(one.status == "ok" and bool(one.route) for one in outcomes)
-        failover = 100 * fmean(one.status == "ok" and one.first_decision is not None for one in outcomes)
+        failover = 100 * fmean(
+            one.status == "ok" and one.first_decision is not None for one in outcomes
+        )
         exact = 100 * fmean(one.status == "ok" and not one.losses for one in outcomes)
-        decisions = [one.decision for one in outcomes if one.status == "ok" and one.decision is not None]
-        agreement = 100 * sum(estimate_agreement(model.manifest, each) or 0 for each in decisions) / len(outcomes)
+        decisions = [
+            one.decision for one in outcomes if one.status == "ok" and one.decision is not None
+        ]
+        agreement = (
+            100
+            * sum(estimate_agreement(model.manifest, each) or 0 for each in decisions)
+            / len(outcomes)
+        )
         print(
-            f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}{exact:8.1f}{agreement:11.1f}", flush=True
+            f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}{exact:8.1f}{agreement:11.1f}",
+            flush=True,
         )
 
 

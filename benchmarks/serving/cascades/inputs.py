@@ -1,4 +1,6 @@
-"""The work folder: a ResNet-50 for the shop's products, the photographs, and the untouched model's predictions."""
+"""The work folder: a ResNet-50 for the shop's products, the photographs, and the untouched model's
+predictions.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,9 @@ def read_product(file: Path) -> str:
 
 def prepare_inputs(work: Path, network: Path, shop: Path, held_out: Path) -> Photos:
     """Make what the folder lacks."""
-    usual = _copy([*find_all_images(shop / "train"), *find_all_images(shop / "test")], work, "usual")
+    usual = _copy(
+        [*find_all_images(shop / "train"), *find_all_images(shop / "test")], work, "usual"
+    )
     unseen = _copy(find_all_images(held_out), work, "held-out")
     other_visits = _copy(find_all_images(shop / "val"), work, "visit")
     if not (work / f"{MODEL}.json").exists():
@@ -58,7 +62,10 @@ def _name(file: Path) -> str:
 
 
 def _copy(files: Sequence[Path], work: Path, kind: str) -> list[Path]:
-    """Copies with names like `usual~Banana~17.jpg`. Large photographs get 256 pixels a side, as the shop's have."""
+    """Copies with names like `usual~Banana~17.jpg`.
+
+    Large photographs get 256 pixels a side, as the shop's have.
+    """
     (work / "photos").mkdir(parents=True, exist_ok=True)
     copies = []
     for index, file in enumerate(sorted(files)):
@@ -69,7 +76,10 @@ def _copy(files: Sequence[Path], work: Path, kind: str) -> list[Path]:
             if photo.size == (256, 256):
                 shutil.copy(file, copies[-1])
             else:
-                photo.convert("RGB").resize((256, 256), Image.Resampling.LANCZOS).save(copies[-1], quality=85)
+                photo.convert("RGB").resize((256, 256), Image.Resampling.LANCZOS).save(
+                    copies[-1], quality=85
+                )
+
     random.Random(0).shuffle(copies)
     return copies
 
@@ -80,7 +90,8 @@ def _add_model(work: Path, files: Sequence[Path]) -> None:
     for file in files[:NUM_SAMPLES]:
         shutil.copy(file, samples)
     (work / "small").mkdir(exist_ok=True)
-    shutil.copy(files[0], work / "small" / "0.jpg")  # what benchmarks.serving.busy_site sends while it waits for a site
+    # What benchmarks.serving.busy_site sends while it waits for a site.
+    shutil.copy(files[0], work / "small" / "0.jpg")
     run_models_add(work, describe_model(work))
 
 
@@ -89,8 +100,13 @@ def describe_model(work: Path) -> str:
     return f"{work}/{MODEL}.onnx --name {MODEL} --unlabelled {work}/{MODEL}-samples {PREPROCESSING}"
 
 
-def _write_shop_model(work: Path, network: Path, train: Sequence[Path], others: Sequence[Path]) -> None:
-    """Replace the last layer, a Gemm, by one for the products. Also writes the predictions and the labels of all photographs."""
+def _write_shop_model(
+    work: Path, network: Path, train: Sequence[Path], others: Sequence[Path]
+) -> None:
+    """Replace the last layer, a Gemm, by one for the products.
+
+    Also writes the predictions and the labels of all photographs.
+    """
     model = onnx.load(network)
     last = model.graph.node[-1]
     files = [*train, *others]
@@ -124,7 +140,9 @@ def _compute_features(model: onnx.ModelProto, network: Path, files: Sequence[Pat
     model.graph.output.pop()
 
     prepare = PlainModel(network).prepare
-    return np.concatenate(map_in_threads(lambda file: session.run([name], prepare(Image.open(file)))[0], files))
+    return np.concatenate(
+        map_in_threads(lambda file: session.run([name], prepare(Image.open(file)))[0], files)
+    )
 
 
 def _fit_layer(features: np.ndarray, labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -135,9 +153,13 @@ def _fit_layer(features: np.ndarray, labels: np.ndarray) -> tuple[np.ndarray, np
     def compute_loss(flat: np.ndarray) -> tuple[float, np.ndarray]:
         logs = log_softmax(inputs @ flat.astype(np.float32).reshape(inputs.shape[1], -1), axis=1)
         gradient = inputs.T @ (np.exp(logs) - targets) / len(labels)
-        return DECAY * flat @ flat - (logs * targets).sum() / len(labels), 2 * DECAY * flat + gradient.ravel()
+        return DECAY * flat @ flat - (logs * targets).sum() / len(
+            labels
+        ), 2 * DECAY * flat + gradient.ravel()
 
     start = np.zeros(inputs.shape[1] * targets.shape[1])
-    fitted = minimize(compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}).x
+    fitted = minimize(
+        compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}
+    ).x
     table = fitted.astype(np.float32).reshape(inputs.shape[1], -1)
     return table[:-1], table[-1]

@@ -47,8 +47,15 @@ class Site:
             sys.exit(f"error: the site did not start; see {machines.work}/{EDGE}.log")
 
         token = self.run("token", "new", "device").split("drlctl join ")[1].split()[0]
-        addresses = ("--listen", f"tcp://0.0.0.0:{PORTS[DEVICE] + 1}", "--http", f"127.0.0.1:{PORTS[DEVICE]}")
-        machines.start(DEVICE, *self._command, "join", token, "--name", DEVICE, "--folder", "node", *addresses)
+        addresses = (
+            "--listen",
+            f"tcp://0.0.0.0:{PORTS[DEVICE] + 1}",
+            "--http",
+            f"127.0.0.1:{PORTS[DEVICE]}",
+        )
+        machines.start(
+            DEVICE, *self._command, "join", token, "--name", DEVICE, "--folder", "node", *addresses
+        )
         wait_for_response(machines, make_url(PORTS[DEVICE], situation.model), b"")
         machines.wait_until(lambda: DEVICE in self.run("status"), "the device")
 
@@ -57,4 +64,8 @@ class Site:
 
     def run(self, *arguments: object) -> str:
         """Run a command on the edge, and return what it prints."""
-        return self._machines.start(EDGE, *self._command, *arguments, is_read=True).communicate()[0].decode()
+        return (
+            self._machines.start(EDGE, *self._command, *arguments, is_read=True)
+            .communicate()[0]
+            .decode()
+        )

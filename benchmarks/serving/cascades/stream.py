@@ -1,4 +1,6 @@
-"""A steady stream of requests: the share of lossy responses, their agreement with the untouched model, and the CPU time."""
+"""A steady stream of requests: the share of lossy responses, their agreement with the untouched
+model, and the CPU time.
+"""
 
 from __future__ import annotations
 
@@ -31,20 +33,34 @@ class StreamResult(msgspec.Struct):
     """The CPU time of all processes on both machines, over that of the untouched model alone."""
 
     def describe(self) -> str:
-        shares = ", ".join(f"{count / self.num_requests:.0%} {name or 'exact'}" for name, count in self.produced_by.items())
-        return f"{self.num_agreed / self.num_requests:.1%} agreement of {self.num_requests}, {self.cpu_ratio:.0%} CPU time; {shares}"
+        shares = ", ".join(
+            f"{count / self.num_requests:.0%} {name or 'exact'}"
+            for name, count in self.produced_by.items()
+        )
+        return (
+            f"{self.num_agreed / self.num_requests:.1%} agreement of {self.num_requests},"
+            f" {self.cpu_ratio:.0%} CPU time; {shares}"
+        )
 
 
-def send_stream(machines: Machines, site: Site, full_s: float, files: Sequence[Path]) -> StreamResult:
+def send_stream(
+    machines: Machines, site: Site, full_s: float, files: Sequence[Path]
+) -> StreamResult:
     """Send each file once. `full_s`: the CPU time of the untouched model for a file."""
     responses = json.loads((machines.work / f"{MODEL}.json").read_text())
-    arrivals = [Arrival(index * full_s / LOAD, 0, file, DEADLINE_S) for index, file in enumerate(files)]
+    arrivals = [
+        Arrival(index * full_s / LOAD, 0, file, DEADLINE_S) for index, file in enumerate(files)
+    ]
 
     cpu_before_s = machines.read_cpu_s(EDGE, DEVICE)
-    replies = asyncio.run(send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], responses, 1.0))
+    replies = asyncio.run(
+        send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], responses, 1.0)
+    )
     cpu_s = machines.read_cpu_s(EDGE, DEVICE) - cpu_before_s
 
     answered = [reply for reply in replies if reply.is_in_time]
     produced_by = Counter(reply.details["produced_by"] for reply in answered)
     num_agreed = sum(reply.is_same for reply in answered)
-    return StreamResult(len(files), dict(produced_by.most_common()), num_agreed, cpu_s / (full_s * len(files)))
+    return StreamResult(
+        len(files), dict(produced_by.most_common()), num_agreed, cpu_s / (full_s * len(files))
+    )

@@ -8,8 +8,13 @@ from pathlib import Path
 import numpy as np
 import onnx
 
-GRAPH = '<ir_version: 8, opset_import: ["": 17]> double (float[N, 2] x) => (float[N, 2] y) { y = Add(x, x) }'
-POISONED_PATH = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+GRAPH = (
+    '<ir_version: 8, opset_import: ["": 17]> double (float[N, 2] x) => (float[N, 2] y) { y ='
+    " Add(x, x) }"
+)
+POISONED_PATH = os.pathsep.join(
+    filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")])
+)
 
 
 def write_model(folder: Path) -> tuple[str, str]:

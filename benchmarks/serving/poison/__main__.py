@@ -1,6 +1,7 @@
 """A site under poison requests at half load, and at ten times its capacity.
 
-Device, edge and cloud have one worker each, and the pretrained policy decides.  The exit code is 1 if a target is missed.
+Device, edge and cloud have one worker each, and the pretrained policy decides. The exit code is 1
+if a target is missed.
 """
 
 from __future__ import annotations
@@ -37,18 +38,25 @@ async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: fl
             response = await reply.json()
     except aiohttp.ClientError:
         return "disconnected"
+
     if response["outputs"][0]["data"] != [2 * value, 2]:
         sys.exit(f"error: a wrong response to {value}")
     return str(response["parameters"]["computed_on"])
 
 
 async def play(url: str, load: float, duration_s: int, kinds: list[str]) -> float:
-    """The successful requests per second, as a share of the capacity.  In overload, responses after the end do not count."""
+    """The successful requests per second, as a share of the capacity.
+
+    In overload, responses after the end do not count.
+    """
     rate_per_s = load * CAPACITY_PER_S
     times = list(zip(range(2, duration_s, POISON_PERIOD_S), itertools.cycle(kinds)))
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         poison = asyncio.gather(*(send(session, url, MARKS[kind], at_s) for at_s, kind in times))
-        normal = [asyncio.create_task(send(session, url, index, index / rate_per_s)) for index in range(round(rate_per_s * duration_s))]
+        normal = [
+            asyncio.create_task(send(session, url, index, index / rate_per_s))
+            for index in range(round(rate_per_s * duration_s))
+        ]
         ended, _ = await asyncio.wait(normal, timeout=duration_s if load > 1 else None)
         statuses = Counter(task.result() for task in ended)
         print(f"load {load:g}: {dict(statuses)}", *zip(times, await poison, strict=True))
@@ -62,14 +70,25 @@ def main() -> None:
     parser.add_argument("--deadline-s", type=float, default=5.0)
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        os.environ.update(PYTHONPATH=POISONED_PATH, DRLCTL_MODELS=f"{folder}/models", DRLCTL_SITE=f"{folder}/up/site")
+        os.environ.update(
+            PYTHONPATH=POISONED_PATH,
+            DRLCTL_MODELS=f"{folder}/models",
+            DRLCTL_SITE=f"{folder}/up/site",
+        )
         drlctl = [sys.executable, "-m", "drlctl"]
         model, examples = write_model(Path(folder))
-        subprocess.run([*drlctl, "models", "add", model, "--unlabelled", examples, "--variants", "fp32"], check=True, capture_output=True)
+        subprocess.run(
+            [*drlctl, "models", "add", model, "--unlabelled", examples, "--variants", "fp32"],
+            check=True,
+            capture_output=True,
+        )
         address = f"127.0.0.1:{find_free_port()}"
         url = f"http://{address}/v2/models/double/infer?deadline_s={given.deadline_s}"
         settings = [f"--logs={folder}"] + [f"--set=topology.{tier}.cores=1" for tier in TIERS]
-        with subprocess.Popen([*drlctl, "up", "--model", "double", "--http", address, *settings], stdout=subprocess.PIPE) as site:
+        with subprocess.Popen(
+            [*drlctl, "up", "--model", "double", "--http", address, *settings],
+            stdout=subprocess.PIPE,
+        ) as site:
             try:
                 assert site.stdout is not None
                 site.stdout.readline()
@@ -77,7 +96,11 @@ def main() -> None:
                 goodput = asyncio.run(play(url, 10, given.seconds, []))
             finally:
                 site.terminate()
-    print(f"With poison every {POISON_PERIOD_S} s, {succeeded:.1%} of the other requests succeed (target 99%).")
+
+    print(
+        f"With poison every {POISON_PERIOD_S} s, {succeeded:.1%} of the other requests succeed"
+        " (target 99%)."
+    )
     print(f"At ten times the capacity, goodput is {goodput:.1%} of it (target 80%).")
     sys.exit(succeeded < 0.99 or goodput < 0.8)
 

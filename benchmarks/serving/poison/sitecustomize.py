@@ -1,4 +1,5 @@
-"""Makes ONNX Runtime misbehave for marked inputs, in each process that has this folder in its PYTHONPATH.
+"""Makes ONNX Runtime misbehave for marked inputs, in each process that has this folder in its
+PYTHONPATH.
 
 A run sleeps instead of computing, so that nodes on one host do not compete for its cores.
 """
@@ -18,7 +19,15 @@ import numpy as np
 import onnxruntime
 from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 
-MARKS = {"crash": -1001, "hang": -1002, "endless": -1003, "allocation": -1004, "kill": -1005, "deadlock": -1006, "garbage": -1007}
+MARKS = {
+    "crash": -1001,
+    "hang": -1002,
+    "endless": -1003,
+    "allocation": -1004,
+    "kill": -1005,
+    "deadlock": -1006,
+    "garbage": -1007,
+}
 RUN_S = 0.1
 BROKEN = "POISON_BROKEN"
 """Names a file. While that has a text such as "crash 3", every third run of a process crashes."""
@@ -36,7 +45,9 @@ def find_machine_faults() -> set[str]:
 
 
 def run(session: Any, outputs: Any, feed: dict[str, np.ndarray], options: Any = None) -> Any:
-    found = {kind for kind, mark in MARKS.items() for tensor in feed.values() if (tensor == mark).any()}
+    found = {
+        kind for kind, mark in MARKS.items() for tensor in feed.values() if (tensor == mark).any()
+    }
     found |= find_machine_faults()
     time.sleep(RUN_S)
     if "crash" in found:
@@ -54,6 +65,7 @@ def run(session: Any, outputs: Any, feed: dict[str, np.ndarray], options: Any = 
     if "garbage" in found:
         slot = next(frame for frame, _ in traceback.walk_stack(None) if "channel" in frame.f_locals)
         slot.f_locals["channel"].send("no result")
+
     while "endless" in found and not options.terminate:
         time.sleep(0.01)
     return run_plainly(session, outputs, feed, options)

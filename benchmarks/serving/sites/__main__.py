@@ -93,7 +93,9 @@ def main() -> None:
     with ProcessPoolExecutor(count_usable_cores()) as pool:
         for score in pool.map(judge, names):
             scores.append(score)
-            print(f"{score.site:20}{score.rival:8.1f}{score.hard:8.1f}{score.soft:8.1f}", flush=True)
+            print(
+                f"{score.site:20}{score.rival:8.1f}{score.hard:8.1f}{score.soft:8.1f}", flush=True
+            )
 
     recoveries = {each.site: each.recovery for each in scores if each.recovery is not None}
     print_summary("drlctl against the rival", {each.site: each.lead for each in scores})

@@ -19,7 +19,9 @@ GPU = SMALL_GPU._replace(slowdown=0.1)
 BATCHING_GPU = SMALL_GPU._replace(fixed_fraction=0.8)
 NAMED_SITES = {
     "gpu-1.2x": SiteSpec((120,), 0.1, SMALL_GPU, num_cameras=4, duration_s=4),
-    "busy-client": SiteSpec((120,), 0.1, SMALL_GPU, client_delay_s=0.01, num_cameras=4, duration_s=4),
+    "busy-client": SiteSpec(
+        (120,), 0.1, SMALL_GPU, client_delay_s=0.01, num_cameras=4, duration_s=4
+    ),
     "gpu-stall": SiteSpec((90,), 0.1, SMALL_GPU, disturbance=Disturbance("stall", 1, 2.5)),
     "gpu-batches": SiteSpec((100, 100), 0.1, BATCHING_GPU, num_cameras=4, duration_s=3),
     "two-models": SiteSpec(
@@ -32,7 +34,9 @@ NAMED_SITES = {
     "idle-cores": SiteSpec((30,), 0.15, Hardware(10 / 3, cores=32, thread_exponent=0.8)),
     "backend": SiteSpec((120,), 0.3, Hardware(1.0, 2, "backend", instances=6), duration_s=4),
     "full-uplink": SiteSpec((50,), 0.15, GPU, uplink_mbit=5, round_trip_s=0.04),
-    "full-downlink": SiteSpec((50,), 0.2, GPU, models=(ModelSpec(0.06, 50_000),), downlink_mbit=15, round_trip_s=0.02),
+    "full-downlink": SiteSpec(
+        (50,), 0.2, GPU, models=(ModelSpec(0.06, 50_000),), downlink_mbit=15, round_trip_s=0.02
+    ),
     "shared-uplink": SiteSpec((12,) * 4, 0.3, GPU, uplink_mbit=5, shares_link=True),
     "slow-shared-uplink": SiteSpec(
         (5,) * 4,
@@ -91,7 +95,8 @@ def _draw_hardware(rng: random.Random) -> SiteSpec:
     weights = [_draw_log(rng, 1, 4) for _ in range(rng.choice([1, 1, 1, 2, 4, 8, 24]))]
     round_trip_s = _draw_log(rng, 0.001, 0.12)
     models = [
-        ModelSpec(rng.choice([0.006, 0.06, 0.06, 0.48]), rng.choice([400, 4000, 4000, 50_000])) for _ in range(rng.choice([1, 1, 2, 3]))
+        ModelSpec(rng.choice([0.006, 0.06, 0.06, 0.48]), rng.choice([400, 4000, 4000, 50_000]))
+        for _ in range(rng.choice([1, 1, 2, 3]))
     ]
     request_bytes = round(_draw_log(rng, 3000, 200_000))
     return SiteSpec(

@@ -22,7 +22,13 @@ from drlctl.frontends.http.api import MAX_UNANSWERED
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import SCENARIO, make_general_policy
-from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, SegmentFile, VariantInfo, name_segment
+from drlctl.runtime.artifacts.manifest import (
+    ImageInput,
+    Manifest,
+    SegmentFile,
+    VariantInfo,
+    name_segment,
+)
 from drlctl.runtime.core import events
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
@@ -75,7 +81,10 @@ def build_manifest(model: ModelSpec) -> Manifest:
 
 @cache
 def load_site_scenario(*, degrades: bool) -> Scenario:
-    return load_scenario(SCENARIO, settings=['lossy.under_pressure=["all"]' if degrades else "lossy.under_pressure=[]"])
+    return load_scenario(
+        SCENARIO,
+        settings=['lossy.under_pressure=["all"]' if degrades else "lossy.under_pressure=[]"],
+    )
 
 
 @cache
@@ -125,10 +134,13 @@ class SimulatedHost(VirtualNode):
         models = HostedModels(list(self._manifests.values()))
         limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
         policies = {
-            model.name: RunningPolicy(build_policy(model, degrades=site.degrades)) for model in (site.models if tier == "device" else ())
+            model.name: RunningPolicy(build_policy(model, degrades=site.degrades))
+            for model in (site.models if tier == "device" else ())
         }
         release = HeldRelease(None, models.in_use, policies, limits=limits)
-        return NodeDependencies(models=models, release=release, host_cores=self._processor.hardware.cores)
+        return NodeDependencies(
+            models=models, release=release, host_cores=self._processor.hardware.cores
+        )
 
     def _measure(self, manifest: Manifest) -> Speed:
         processor = self._processor
@@ -202,7 +214,9 @@ class SimulatedHost(VirtualNode):
         first = rows[0]
         now_s = self._clock.now_s
         cores = self._processor.hardware.cores
-        decode_s = 0.0 if first.start else self._physics.site.decode_s * math.ceil(len(rows) / cores)
+        decode_s = (
+            0.0 if first.start else self._physics.site.decode_s * math.ceil(len(rows) / cores)
+        )
         run = self._running[first.worker] = Computation(
             left_s=self._processor.draw_s(self._sum_reference_s(first), len(rows)),
             max_threads=cores if first.is_alone else 1,
@@ -250,7 +264,9 @@ class SiteNodes:
         self.scenario = load_site_scenario(degrades=physics.site.degrades)
         self.outcomes: list[Outcome] = []
         self.hosts = {name: SimulatedHost(self, name, "device", "edge") for name in physics.devices}
-        self.hosts["edge"] = SimulatedHost(self, "edge", "edge", "cloud" if physics.site.cloud else "")
+        self.hosts["edge"] = SimulatedHost(
+            self, "edge", "edge", "cloud" if physics.site.cloud else ""
+        )
         if physics.site.cloud:
             self.hosts["cloud"] = SimulatedHost(self, "cloud", "cloud", "")
 

@@ -162,7 +162,10 @@ class SitePhysics:
         if site.cloud is not None:
             self.processors["cloud"] = Processor(self, site.cloud, None)
 
-        self.links = {ends: OneWayLink(self.clock, self.rng, WAN_MBIT, WAN_DELAY_S) for ends in (("edge", "cloud"), ("cloud", "edge"))}
+        self.links = {
+            ends: OneWayLink(self.clock, self.rng, WAN_MBIT, WAN_DELAY_S)
+            for ends in (("edge", "cloud"), ("cloud", "edge"))
+        }
         for name in self.devices:
             if name == self.devices[0] or not site.shares_link:
                 uplink = self._make_link(site.uplink_mbit, "uplink dip")
@@ -204,7 +207,8 @@ class SitePhysics:
 
     def record_response(self, index: int) -> None:
         request = self.requests[index]
-        delay_factor = random.Random(request.at_s).expovariate(1)  # the same for drlctl and its rivals
+        # The same for drlctl and its rivals.
+        delay_factor = random.Random(request.at_s).expovariate(1)
         seen_at_s = self.clock.now_s - START_S + delay_factor * self.site.client_delay_s
         self.latencies_s[index] = seen_at_s - request.at_s
 

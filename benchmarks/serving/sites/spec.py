@@ -9,7 +9,10 @@ BYTES_PER_MBIT = 125_000
 VARIANT_TIMES = {"fp32": 1.0, "int8": 0.5}
 """The compute time of each variant, relative to the full model."""
 WARM_UP_S = 2.0
-"""The load begins this long before time 0. Those requests do not count, for drlctl or its rivals."""
+"""The load begins this long before time 0.
+
+Those requests do not count, for drlctl or its rivals.
+"""
 
 
 class ModelSpec(NamedTuple):
@@ -90,7 +93,8 @@ class SiteSpec(NamedTuple):
     jitter_s: float = 0.0
     """The mean of an exponential extra delay in each direction."""
     client_delay_s: float = 0.0
-    """The mean of an exponential time that only the client sees, such as its wait for a busy core."""
+    """The mean of an exponential time that only the client sees, such as its wait for a busy core.
+    """
     num_cameras: int = 2
     """The periodic streams of each device. With 0, arrivals are a Poisson process."""
     disturbance: Disturbance | None = None
@@ -105,7 +109,9 @@ class SiteSpec(NamedTuple):
         for draw in (self._draw_steady, self._draw_burst):  # so a burst changes no other request
             for device, rate_per_s in enumerate(self.rates_per_s):
                 times_s = draw(rate_per_s, rng)
-                requests += [PlannedRequest(at_s, device, rng.choice(self.models)) for at_s in times_s]
+                requests += [
+                    PlannedRequest(at_s, device, rng.choice(self.models)) for at_s in times_s
+                ]
         return sorted(requests)
 
     def _draw_steady(self, rate_per_s: float, rng: random.Random) -> list[float]:
@@ -116,7 +122,9 @@ class SiteSpec(NamedTuple):
         period_s = self.num_cameras / rate_per_s
         starts_s = [period_s * rng.random() - WARM_UP_S for _ in range(self.num_cameras)]
         frames = [divmod(index, self.num_cameras) for index in range(count)]
-        return [starts_s[camera] + period_s * (frame + rng.random() / 10) for frame, camera in frames]
+        return [
+            starts_s[camera] + period_s * (frame + rng.random() / 10) for frame, camera in frames
+        ]
 
     def _draw_burst(self, rate_per_s: float, rng: random.Random) -> list[float]:
         burst = self.disturbance

@@ -32,15 +32,22 @@ def advise_release(source: Path | bytes, source_hash: str, feed: Mapping[str, np
         return f"To offload it, rerun with {CAPTURE}=FOLDER, which saves it as a file"
 
     add = shlex.join(["drlctl", "models", "add", *arguments, "--name", name])
-    hint = "" if folder else f". If it has variable shapes or takes text, first rerun with {CAPTURE}=FOLDER"
+    hint = (
+        ""
+        if folder
+        else f". If it has variable shapes or takes text, first rerun with {CAPTURE}=FOLDER"
+    )
     return f"To offload it, run `{add}` and `drlctl release {name}` on your site{hint}"
 
 
-def _capture(source: Path | bytes, feed: Mapping[str, np.ndarray], folder: Path, name: str) -> list[str]:
+def _capture(
+    source: Path | bytes, feed: Mapping[str, np.ndarray], folder: Path, name: str
+) -> list[str]:
     """Save a call's inputs, and a model without a file. Returns the arguments that add them."""
     folder.mkdir(parents=True, exist_ok=True)
     example = folder / f"{name}.npz"
-    with zipfile.ZipFile(example, "w") as archive:  # `numpy.savez` cannot save an input that is called `file`
+    # `numpy.savez` cannot save an input that is called `file`.
+    with zipfile.ZipFile(example, "w") as archive:
         for key, tensor in feed.items():
             with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
                 np.save(member, [tensor.astype(str) if tensor.dtype == object else tensor])

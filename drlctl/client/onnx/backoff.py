@@ -1,7 +1,7 @@
 """Pauses a session's offloading for a few seconds after it has cost time.
 
-The device's policy decides where a request runs. But it cannot choose the application's own process,
-which is the fastest place for a tiny model, and the only one while the device hangs.
+The device's policy decides where a request runs. But it cannot choose the application's own
+process, which is the fastest place for a tiny model, and the only one while the device hangs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ class Backoff:
         self._saved_s = 0.0
 
     def add(self, saved_s: float, max_saved_s: float, at_s: float) -> bool:
-        """Count the time that a request has saved, or lost if negative. Returns whether a pause begins.
+        """Count the time that a request has saved, or lost if negative.
+
+        Returns whether a pause begins.
 
         Earlier savings of up to `max_saved_s` make up for single slow requests.
         """

@@ -21,8 +21,19 @@ from msgspec.structs import replace
 
 from drlctl.client.onnx.advice import advise_release
 from drlctl.client.onnx.backoff import Backoff
-from drlctl.client.onnx.options import Randomness, find_changing_entry, find_randomness, find_watched_call
-from drlctl.client.onnx.values import StaysLocal, convert_feed, convert_output, is_same_output, name_warm_up
+from drlctl.client.onnx.options import (
+    Randomness,
+    find_changing_entry,
+    find_randomness,
+    find_watched_call,
+)
+from drlctl.client.onnx.values import (
+    StaysLocal,
+    convert_feed,
+    convert_output,
+    is_same_output,
+    name_warm_up,
+)
 from drlctl.client.responses import InferenceResponse
 from drlctl.client.submitter import ServedModel, Submitter, prepare_request
 from drlctl.runtime.artifacts.source import hash_source
@@ -35,7 +46,9 @@ APPLICATION = "application"
 WARM_UP_S = 0.02
 """A session first computes this long itself, to measure its own speed."""
 QUICK_S = 0.002
-"""During a pause, calls renew that measurement, unless they are so quick that it would slow them down."""
+"""During a pause, calls renew that measurement, unless they are so quick that it would slow them
+down.
+"""
 PATIENCE = 2.0
 """A request is cancelled after this multiple of the local time, plus a second."""
 LOOK_UP_EVERY_S = 10.0
@@ -48,7 +61,10 @@ _said: set[tuple[str, str]] = set()
 
 
 class LocalCall:
-    """A call in the application's process. It is computed at most once, when its outputs are needed."""
+    """A call in the application's process.
+
+    It is computed at most once, when its outputs are needed.
+    """
 
     def __init__(self, compute: Callable[[], list[Any]]) -> None:
         self._compute = compute
@@ -77,7 +93,9 @@ class Offloader:
         self._randomness: Randomness = "none"
         self._obstacle = self._inspect(session, is_new)
         """Why no call is offloaded; empty if they may be."""
-        self._label = str(self._source) if path else f"the model in memory {self._hash[-8:]}".strip()
+        self._label = (
+            str(self._source) if path else f"the model in memory {self._hash[-8:]}".strip()
+        )
 
         self._backoff = Backoff()
         self._num_pauses = 0
@@ -85,7 +103,9 @@ class Offloader:
         self._total_local_s = 0.0
         self._is_quick = False
         self._verified: set[tuple[str, ...]] = set()
-        """The model versions, tiers, output names and any warm-up input whose results have matched this session's."""
+        """The model versions, tiers, output names and any warm-up input whose results have matched
+        this session's.
+        """
         self._mismatched_versions: set[str] = set()
 
         self._model: ServedModel | None = None
@@ -103,13 +123,18 @@ class Offloader:
             return f"its file cannot be read ({exc.strerror})"
         self._randomness = find_randomness(content)
 
-        option = find_watched_call(session._sess_options_initial) or find_changing_entry(session.get_session_options())
+        option = find_watched_call(session._sess_options_initial) or find_changing_entry(
+            session.get_session_options()
+        )
         if option:
             return f"{option} can change its results"
         if self._randomness == "seeded":
             return "its results follow a random seed"
         if self._randomness == "unseeded" and not is_new:
-            return "its random results cannot be verified; create its session after `patch_onnxruntime()`"
+            return (
+                "its random results cannot be verified; create its session after"
+                " `patch_onnxruntime()`"
+            )
         if not self._hash:
             return "its external weights are not beside its file"
         return ""
@@ -122,7 +147,10 @@ class Offloader:
         run_options: Any,
         local: LocalCall,
     ) -> tuple[list[Any], str]:
-        """The outputs of a call, and where they were computed. Raises only the errors of `local`."""
+        """The outputs of a call, and where they were computed.
+
+        Raises only the errors of `local`.
+        """
         if (self._is_quick and self._is_paused()) or getattr(run_options, "terminate", False):
             return local.run(), APPLICATION
 
@@ -135,29 +163,38 @@ class Offloader:
                 raise StaysLocal("its options are no RunOptions")
             if method := find_watched_call(run_options):
                 raise StaysLocal(f"{method} can change its results")
-            types = {each.name: each.type for each in session._outputs_meta}  # a subclass may override `get_outputs`
+            # A subclass may override `get_outputs`.
+            types = {each.name: each.type for each in session._outputs_meta}
             wanted = [(name, types.get(name, "")) for name in names or types]
             return self._run_tensors(wanted, convert_feed(feed, session._inputs_meta), local)
         except StaysLocal as exc:
             reason = str(exc)
 
-        outputs = local.run()  # first, because an invalid call needs no other message than its error
+        # First, because an invalid call needs no other message than its error.
+        outputs = local.run()
         self.explain(reason)
         return outputs, APPLICATION
 
     def explain(self, reason: str, describe: Callable[[], str] = str) -> None:
-        """Log why a call stays local, once for each model and reason. `describe` gives a further sentence."""
+        """Log why a call stays local, once for each model and reason.
+
+        `describe` gives a further sentence.
+        """
         if (self._label, reason) not in _said:
             _said.add((self._label, reason))
             text = ". ".join(filter(None, [reason, describe()]))
             log.warning("drlctl: a call of %s runs locally, because %s.", self._label, text)
 
-    def _run_tensors(self, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray], local: LocalCall) -> tuple[list[Any], str]:
+    def _run_tensors(
+        self, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray], local: LocalCall
+    ) -> tuple[list[Any], str]:
         """`wanted` has the name and ONNX type of each output. Raises StaysLocal."""
         model = self._find_model()
         if model is None:
             local.run()
-            self.explain("no site serves it here", lambda: advise_release(self._source, self._hash, feed))
+            self.explain(
+                "no site serves it here", lambda: advise_release(self._source, self._hash, feed)
+            )
             return local.run(), APPLICATION
         self._check_call(model, wanted, feed)
 
@@ -173,9 +210,12 @@ class Offloader:
 
         types = {own.name: own for own in model.manifest.own_outputs}
         outputs = [convert_output(response.tensors[name], types[name]) for name in names]
-        keys: set[tuple[str, ...]] = {(response.version, response.computed_on, name) for name in names}
+        keys: set[tuple[str, ...]] = {
+            (response.version, response.computed_on, name) for name in names
+        }
         if not keys <= self._verified and (warm_up := name_warm_up(feed)):
-            keys = {(*key, warm_up) for key in keys}  # zeros can hide other weights, so they verify no real input
+            # Zeros can hide other weights, so they verify no real input.
+            keys = {(*key, warm_up) for key in keys}
         if keys <= self._verified:
             return outputs, response.computed_on
 
@@ -198,11 +238,16 @@ class Offloader:
             self._is_quick = local.took_s < QUICK_S
         return local.run()
 
-    def _check_call(self, model: ServedModel, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray]) -> None:
+    def _check_call(
+        self, model: ServedModel, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray]
+    ) -> None:
         """Raise StaysLocal unless the site's model can answer a call."""
         manifest = model.manifest
         if manifest.version in self._mismatched_versions:
-            raise StaysLocal("the site's result has differed from this session's, for example due to its options or provider")
+            raise StaysLocal(
+                "the site's result has differed from this session's, for example due to its"
+                " options or provider"
+            )
         if not _get_submitter(os.getpid()).is_connected:
             raise StaysLocal("the device is unreachable")
 
@@ -212,10 +257,18 @@ class Offloader:
         served = {own.name: own for own in manifest.own_outputs}
         for name, kind in wanted:
             if name not in served or not (kind.startswith("tensor") or served[name].map_keys):
-                raise StaysLocal(f"the site's model lacks the output {name}; add it again with --no-exits, and release it")
+                raise StaysLocal(
+                    f"the site's model lacks the output {name}; add it again with --no-exits, and"
+                    " release it"
+                )
 
-    def _request(self, model: ServedModel, names: list[str], feed: dict[str, np.ndarray], local_s: float) -> InferenceResponse | None:
-        """The site's response; None after a failure. `local_s`: the call's expected time in this process."""
+    def _request(
+        self, model: ServedModel, names: list[str], feed: dict[str, np.ndarray], local_s: float
+    ) -> InferenceResponse | None:
+        """The site's response; None after a failure.
+
+        `local_s`: the call's expected time in this process.
+        """
         began_at_s = time.perf_counter()
         patience_s = PATIENCE * local_s
         try:
@@ -227,7 +280,10 @@ class Offloader:
             return None
 
         outcome = response.outcome
-        self._is_current = not outcome.next_version and outcome.next_deadline_s in (0, model.deadline_s)
+        self._is_current = not outcome.next_version and outcome.next_deadline_s in (
+            0,
+            model.deadline_s,
+        )
         if response.computed_on == "device":  # the same processor cannot have saved time
             local_s = min(local_s, outcome.breakdown.compute_s[0])
         elif model.emulated:  # the application is not slowed down like the emulated device
@@ -243,7 +299,10 @@ class Offloader:
     # ------------------------------------------------------------ the site's copy of the model
 
     def _find_model(self) -> ServedModel | None:
-        """The last known model. Unless a response has just confirmed it, it is looked up again now and then."""
+        """The last known model.
+
+        Unless a response has just confirmed it, it is looked up again now and then.
+        """
         if self._pid != os.getpid():  # a forked process has no connection yet
             self._adopt(self._look_up())
         elif not self._is_current and time.perf_counter() > self._looked_up_at_s + LOOK_UP_EVERY_S:
@@ -257,7 +316,10 @@ class Offloader:
         return _get_submitter(self._pid).ask_in_thread(self._hash)
 
     def _adopt(self, found: Future[ServedModel]) -> None:
-        """Take the result of a look-up. A device that has not answered probably still has the model."""
+        """Take the result of a look-up.
+
+        A device that has not answered probably still has the model.
+        """
         error = found.exception()
         if error is None:
             self._model = found.result()
@@ -265,7 +327,9 @@ class Offloader:
             self._model = None
 
 
-def _send(model: ServedModel, names: list[str], feed: dict[str, np.ndarray], patience_s: float) -> InferenceResponse:
+def _send(
+    model: ServedModel, names: list[str], feed: dict[str, np.ndarray], patience_s: float
+) -> InferenceResponse:
     # If every decision misses the SLO, the policy cannot tell a slow one from a much slower one.
     patient = replace(model, deadline_s=max(model.deadline_s, patience_s))
     request = prepare_request(feed, {"exact": True, "outputs": names}, patient, time.perf_counter())

@@ -1,4 +1,5 @@
-"""Finds the options and process state that make ONNX Runtime compute something else than its file says.
+"""Finds the options and process state that make ONNX Runtime compute something else than its file
+says.
 
 ONNX Runtime cannot be asked whether options hold weights, adapters or custom operators, or whether
 a seed was set. So importing drlctl wraps the functions that set them, only to note their calls.
@@ -33,7 +34,8 @@ RESULT_CHANGING_ENTRIES = (
 
 Randomness = Literal["none", "unseeded", "seeded"]
 
-# In protobuf's encoding: a node's operator, and the name of an attribute. A device has no `onnx` package.
+# In protobuf's encoding: a node's operator, and the name of an attribute. A device has no `onnx`
+# package.
 _RANDOM_OPERATOR = re.compile(rb'"[\x09-\x11](RandomNormal|RandomUniform|Multinomial|Bernoulli)')
 _SEED_ATTRIBUTE = b"\n\x04seed"
 

@@ -20,45 +20,70 @@ from drlctl.client.onnx.offloader import APPLICATION, LocalCall, Offloader
 from drlctl.client.onnx.values import copy_to_ort_value
 
 _PlainSession = onnxruntime.InferenceSession
-_PATCHED_METHODS = ("__init__", "run", "run_with_ort_values", "run_async", "run_with_iobinding", "run_with_ortvaluevector")
+_PATCHED_METHODS = (
+    "__init__",
+    "run",
+    "run_with_ort_values",
+    "run_async",
+    "run_with_iobinding",
+    "run_with_ortvaluevector",
+)
 _OFFLOADER = "_drlctl_offloader"
 _NUMERIC_TENSOR = re.compile(r"tensor\((bool|float|float16|double|u?int(8|16|32|64))\)")
 _replaced: dict[str, Callable[..., Any]] = {}
 """ONNX Runtime's own methods, once they are patched."""
 
 
-class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # ONNX Runtime has no types
-    """`onnxruntime.InferenceSession` with the same arguments and methods, whose calls are offloaded if a site serves the same file.
+# ONNX Runtime has no types.
+class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
+    """`onnxruntime.InferenceSession` with the same arguments and methods, whose calls are offloaded
+    if a site serves the same file.
 
-    Responses are exact, and the first is verified against the session's own result. A call runs in this
-    process if the site is missing, fails or saves no time, or if options could change its result.
-    The log says once why. `computed_on` says where the latest call ran: `application`, or tiers such as `edge`.
+    Responses are exact, and the first is verified against the session's own result. A call runs in
+    this process if the site is missing, fails or saves no time, or if options could change its
+    result. The log says once why. `computed_on` says where the latest call ran: `application`, or
+    tiers such as `edge`.
     """
 
     computed_on = APPLICATION
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         _get_plain("__init__")(self, *args, **kwargs)
-        self.__dict__.pop(_OFFLOADER, None)  # some libraries load another model into the same object
+        # Some libraries load another model into the same object.
+        self.__dict__.pop(_OFFLOADER, None)
         _find_offloader(self, is_new=True)  # now, because the file may be a temporary one
 
-    def run(self, output_names: Sequence[str] | None, input_feed: Mapping[str, Any], run_options: Any = None) -> Any:
+    def run(
+        self,
+        output_names: Sequence[str] | None,
+        input_feed: Mapping[str, Any],
+        run_options: Any = None,
+    ) -> Any:
         """Compute the named outputs, or all. Only ONNX Runtime's own errors are raised."""
         compute = partial(_get_plain("run"), self, output_names, input_feed, run_options)
         offloader = _find_offloader(self)
         if offloader is None:
             return compute()
-        outputs, self.computed_on = offloader.run(self, output_names, input_feed, run_options, LocalCall(compute))
+        outputs, self.computed_on = offloader.run(
+            self, output_names, input_feed, run_options, LocalCall(compute)
+        )
         return outputs
 
     def run_with_ort_values(
-        self, output_names: Sequence[str] | None, input_dict_ort_values: Mapping[str, Any], run_options: Any = None
+        self,
+        output_names: Sequence[str] | None,
+        input_dict_ort_values: Mapping[str, Any],
+        run_options: Any = None,
     ) -> Any:
         """Like `run`, with OrtValues as inputs and outputs."""
         offloader = _find_offloader(self)
-        if offloader is None or not all(_NUMERIC_TENSOR.fullmatch(each.type) for each in self._outputs_meta):
+        if offloader is None or not all(
+            _NUMERIC_TENSOR.fullmatch(each.type) for each in self._outputs_meta
+        ):
             _stay_local(self, offloader, "it asks for OrtValues that NumPy cannot fill")
-            return _get_plain("run_with_ort_values")(self, output_names, input_dict_ort_values, run_options)
+            return _get_plain("run_with_ort_values")(
+                self, output_names, input_dict_ort_values, run_options
+            )
         outputs = InferenceSession.run(self, output_names, input_dict_ort_values, run_options)
         return list(map(copy_to_ort_value, outputs))
 
@@ -70,7 +95,10 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
         user_data: Any,
         run_options: Any = None,
     ) -> None:
-        """Like `run`, in another thread. `callback` gets the outputs, `user_data`, and the text of an error."""
+        """Like `run`, in another thread.
+
+        `callback` gets the outputs, `user_data`, and the text of an error.
+        """
         _find_offloader(self)
         self._validate_input(list(input_feed))
         feed = dict(input_feed)
@@ -78,7 +106,8 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
         def run_and_report() -> None:
             try:
                 outputs = InferenceSession.run(self, output_names, feed, run_options)
-            except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            # The errors of ONNX Runtime have no common base.
+            except Exception as exc:  # noqa: BLE001
                 callback([], user_data, str(exc))
             else:
                 callback(outputs, user_data, "")
@@ -93,7 +122,9 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
 
     def run_with_ortvaluevector(self, *args: Any, **kwargs: Any) -> Any:
         """Compute in this process, because the vectors refer to its memory."""
-        _stay_local(self, _find_offloader(self), "it uses OrtValueVectors; `run` would be offloaded")
+        _stay_local(
+            self, _find_offloader(self), "it uses OrtValueVectors; `run` would be offloaded"
+        )
         return _get_plain("run_with_ortvaluevector")(self, *args, **kwargs)
 
 
@@ -113,7 +144,10 @@ def _get_plain(name: str) -> Any:
 
 
 def _find_offloader(session: InferenceSession, *, is_new: bool = False) -> Offloader | None:
-    """The offloader of a session, which its first method call adds; None for drlctl's own sessions."""
+    """The offloader of a session, which its first method call adds.
+
+    The result is None for drlctl's own sessions.
+    """
     if _OFFLOADER not in session.__dict__:
         caller = sys._getframe(2).f_globals.get("__name__", "")
         is_internal = caller.startswith(("drlctl.", "onnxruntime.quantization."))

@@ -23,7 +23,9 @@ class StaysLocal(Exception):
     """A call cannot be offloaded. The text completes "it runs locally, because ..."."""
 
 
-def convert_feed(feed: Mapping[str, Any], declared: Sequence[onnxruntime.NodeArg]) -> dict[str, np.ndarray]:
+def convert_feed(
+    feed: Mapping[str, Any], declared: Sequence[onnxruntime.NodeArg]
+) -> dict[str, np.ndarray]:
     """The inputs of a call as arrays. Raises StaysLocal."""
     types = {each.name: each.type for each in declared}
     if others := feed.keys() ^ types.keys():
@@ -53,20 +55,34 @@ def _convert_input(name: str, value: Any, kind: str) -> np.ndarray:
 
 
 def name_warm_up(feed: Mapping[str, np.ndarray]) -> str:
-    """A digit for each input but scalars, if each has only zeros or only ones, as in a warm-up call; else an empty text."""
-    digits = [str(value) for tensor in feed.values() for value in (0, 1) if tensor.size > 1 and np.all(tensor == value)]
-    return "".join(digits) if len(digits) == sum(tensor.size > 1 for tensor in feed.values()) else ""
+    """A digit for each input but scalars, if each has only zeros or only ones, as in a warm-up
+    call; else an empty text.
+    """
+    digits = [
+        str(value)
+        for tensor in feed.values()
+        for value in (0, 1)
+        if tensor.size > 1 and np.all(tensor == value)
+    ]
+    return (
+        "".join(digits) if len(digits) == sum(tensor.size > 1 for tensor in feed.values()) else ""
+    )
 
 
 def convert_output(tensor: np.ndarray, own: TensorType) -> Any:
-    """An output of a response as ONNX Runtime returns it: a writable array, or a list of sorted maps."""
+    """An output of a response as ONNX Runtime returns it: a writable array, or a list of sorted
+    maps.
+    """
     if own.map_keys:
         return [dict(sorted(zip(own.map_keys, row, strict=True))) for row in tensor.tolist()]
     return tensor.astype(object if own.dtype == TEXT else tensor.dtype)
 
 
 def copy_to_ort_value(array: np.ndarray) -> onnxruntime.OrtValue:
-    """An OrtValue that owns its memory. The `numpy()` of one that wraps an array does not keep that array alive."""
+    """An OrtValue that owns its memory.
+
+    The `numpy()` of one that wraps an array does not keep that array alive.
+    """
     value = onnxruntime.OrtValue.ortvalue_from_shape_and_type(array.shape, array.dtype)
     value.update_inplace(array)
     return value
@@ -79,5 +95,7 @@ def is_same_output(found: Any, expected: Any) -> bool:
     if isinstance(expected, list):
         if list(map(list, found)) != list(map(list, expected)):  # the keys of each map
             return False
-        found, expected = (np.array([list(row.values()) for row in rows]) for rows in (found, expected))
+        found, expected = (
+            np.array([list(row.values()) for row in rows]) for rows in (found, expected)
+        )
     return measure_deviation([found], [expected]).relative <= TOLERANCE

@@ -1,1 +1,1 @@
-"""The dashboard of a controller.  It has no build step, and loads nothing from elsewhere."""
+"""The dashboard of a controller. It has no build step, and loads nothing from elsewhere."""

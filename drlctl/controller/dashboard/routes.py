@@ -27,7 +27,10 @@ PERIOD_S = 1.0
 
 
 def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site: Path) -> Routes:
-    """The routes.  Streams end when the daemon is no longer ready, and browsers then connect again."""
+    """The routes.
+
+    Streams end when the daemon is no longer ready, and browsers then connect again.
+    """
 
     @lru_cache(maxsize=1)
     def encode_event(_period: float) -> bytes:  # all viewers share it
@@ -42,14 +45,22 @@ def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site:
     def serve_explanation(request: HttpRequest) -> HttpResponse:
         found = supervisor.history.find(request.query.removeprefix("number="))
         if found is None:
-            return HttpResponse(b"The controller keeps only the last requests, and has none with this number.\n", 404)
+            return HttpResponse(
+                b"The controller keeps only the last requests, and has none with this number.\n",
+                404,
+            )
+
         return HttpResponse(
-            msgspec.json.encode(explain(found, supervisor.loaded.policies)), headers=PAGE_HEADERS, media_type="application/json"
+            msgspec.json.encode(explain(found, supervisor.loaded.policies)),
+            headers=PAGE_HEADERS,
+            media_type="application/json",
         )
 
     return {
         "/": make_file_route(__package__, "index.html"),
         **make_asset_routes(__package__, "page.css", "page.js", "elements.js"),
-        "/events": lambda _: HttpResponse(stream_events(), headers=PAGE_HEADERS, media_type="text/event-stream"),
+        "/events": lambda _: HttpResponse(
+            stream_events(), headers=PAGE_HEADERS, media_type="text/event-stream"
+        ),
         "/request": serve_explanation,
     }

@@ -1,4 +1,7 @@
-"""The state of the system as the dashboard shows it.  `take_snapshot` collects it from the controller's Supervisor."""
+"""The state of the system as the dashboard shows it.
+
+`take_snapshot` collects it from the controller's Supervisor.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     goals: list[str]
     """A sentence for each goal that all devices meet."""
     devices: list[DeviceView]
-    """The devices to show.  If there are too many, those in most trouble are chosen."""
+    """The devices to show. If there are too many, those in most trouble are chosen."""
     num_devices: int
     num_faulty: int
     """Number of devices that have a problem."""
@@ -75,7 +78,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def take_snapshot(supervisor: Supervisor) -> Snapshot:
-    """The present state.  Any thread may call it."""
+    """The present state. Any thread may call it."""
     history = supervisor.history
     policies = supervisor.loaded.policies
     recent, recent_s = history.list_recent()
@@ -83,31 +86,52 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     by_device = defaultdict(list)
     for request in recent:
         by_device[request.device].append(request)
+
     devices = list(supervisor.devices.copy().values())
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
-    shown = _choose_worst(devices, [*(problem.machine for problem in (*worst, *problems)), *(name for name, _ in misses.most_common())])
+    shown = _choose_worst(
+        devices,
+        [
+            *(problem.machine for problem in (*worst, *problems)),
+            *(name for name, _ in misses.most_common()),
+        ],
+    )
     return Snapshot(
-        trained_for={model: policy.bundle.manifest.provenance.hardware.describe() for model, policy in policies.items()},
+        trained_for={
+            model: policy.bundle.manifest.provenance.hardware.describe()
+            for model, policy in policies.items()
+        },
         rollout=supervisor.view,
         problems=worst,
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
         devices=[_build_view(device, by_device[device.name], recent_s) for device in shown],
         num_devices=len(devices),
-        num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),  # `drift` has an entry for every device
+        # `drift` has an entry for every device.
+        num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),
         routes=map_routes(supervisor, recent),
         recent=compute_point(history.clock(), recent, attainment, devices, supervisor.loaded),
         deciders=Counter(map(describe_decider, recent)).most_common(),
         points=list(history.points),
-        latest=[make_row(request, policies) for request in history.requests.list_entries()[::-1][:SHOWN_REQUESTS]],
-        missed=[make_row(request, policies) for request in history.missed.list_entries()[::-1][:SHOWN_REQUESTS]],
+        latest=[
+            make_row(request, policies)
+            for request in history.requests.list_entries()[::-1][:SHOWN_REQUESTS]
+        ],
+        missed=[
+            make_row(request, policies)
+            for request in history.missed.list_entries()[::-1][:SHOWN_REQUESTS]
+        ],
         events=history.events.list_entries()[::-1],
     )
 
 
 def _choose_worst(devices: list[ReportingDevice], troubled: list[str]) -> list[ReportingDevice]:
-    """The devices to show.  `troubled`: names, the worst first.  The order changes rarely, so that one can choose from the list."""
+    """The devices to show.
+
+    `troubled`: names, the worst first. The order changes rarely, so that one can choose from the
+    list.
+    """
     if len(devices) <= SHOWN_DEVICES:
         return devices
     worst = set(list(dict.fromkeys(troubled))[:SHOWN_DEVICES])
@@ -115,31 +139,47 @@ def _choose_worst(devices: list[ReportingDevice], troubled: list[str]) -> list[R
 
 
 def _build_view(device: ReportingDevice, requests: Sequence[Request], span_s: float) -> DeviceView:
-    cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
+    # A tier that is not reached has no report.
+    cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]
     home = device.report.routes[0].edge if device.report.routes else ""
     at_home = [request for request in requests if request.ended.route in ("", home) or not home]
-    # The view shows only the home edge, so requests over other routes do not count for the edge and the links.
+
+    # The view shows only the home edge, so requests over other routes do not count for the edge and
+    # the links.
     by_tier = (requests, at_home, requests)
     return DeviceView(
         name=device.name,
         report=replace(device.report, ended=(), origins=()),
-        busy=tuple(sum(request.ended.busy_s[tier] for request in by_tier[tier]) / span_s / cores[tier] for tier in range(3)),
-        sent_bytes_per_s=tuple(sum(request.ended.link_bytes[link] for request in at_home) / span_s for link in range(2)),
+        busy=tuple(
+            sum(request.ended.busy_s[tier] for request in by_tier[tier]) / span_s / cores[tier]
+            for tier in range(3)
+        ),
+        sent_bytes_per_s=tuple(
+            sum(request.ended.link_bytes[link] for request in at_home) / span_s for link in range(2)
+        ),
     )
 
 
 def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
     """A request in short."""
     choice = describe_reported(request.ended.decision, policies)
-    return RequestRow(request.number, request.at_s, request.device, choice, request.ended, request.cost)
+    return RequestRow(
+        request.number, request.at_s, request.device, choice, request.ended, request.cost
+    )
 
 
 def describe_decider(request: Request) -> str:
     """The policy, rule or client whose decision was carried out."""
     by = request.ended.decided_by
     if by != "fallback":
-        return {"policy": "the policy", "controller": "the client", "client": "the client", "nobody": "nobody"}[by]
+        return {
+            "policy": "the policy",
+            "controller": "the client",
+            "client": "the client",
+            "nobody": "nobody",
+        }[by]
     if request.origin is None:
         return "the fallback"
+
     rule = "the queue-price heuristic" if request.origin.reason == "drift" else "the fallback"
     return f"{rule} ({request.origin.reason.replace('_', ' ')})"

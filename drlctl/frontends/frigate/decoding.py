@@ -1,9 +1,10 @@
-"""The objects that Frigate finds in the outputs of its five types of ONNX models, as rows of runtime/inference/boxes.py.
+"""The objects that Frigate finds in the outputs of its five types of ONNX models, as rows of
+runtime/inference/boxes.py.
 
 Source: frigate/util/model.py and frigate/detectors/plugins/onnx.py of Frigate 0.18.
 
-drlctl replaces Frigate's own detector, so it copies Frigate's thresholds and its way of removing duplicates.
-A row is x1, y1, x2, y2, class, confidence.
+drlctl replaces Frigate's own detector, so it copies Frigate's thresholds and its way of removing
+duplicates. A row is x1, y1, x2, y2, class, confidence.
 """
 
 from __future__ import annotations
@@ -24,11 +25,16 @@ LAYOUTS_OF_TYPE = {
     "dfine": ("torchvision",),
     "rfdetr": ("detr", "rt-detr"),
 }
-"""Frigate's `model_type` -> the layouts of runtime/inference/boxes.py that it covers, the default first."""
+"""Frigate's `model_type` -> the layouts of runtime/inference/boxes.py that it covers, the default
+first.
+"""
 
 
 def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -> np.ndarray:
-    """The objects in a file's outputs.  Raises InvalidModel for an unknown type, and ValueError for other outputs."""
+    """The objects in a file's outputs.
+
+    Raises InvalidModel for an unknown type, and ValueError for other outputs.
+    """
     if model_type not in LAYOUTS_OF_TYPE:
         raise InvalidModel(describe_unknown_name("model_type", model_type, LAYOUTS_OF_TYPE))
     layout = LAYOUTS_OF_TYPE[model_type][0]
@@ -42,19 +48,24 @@ def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -
         layout = "yolov7"
     elif model_type == "yologeneric" and outputs[0].shape[-2] >= outputs[0].shape[-1] > 4:
         layout = "yolov8-rows"  # [boxes, 4 + classes], because the boxes are the longer axis
+
     reading = Reading(outputs=tuple(range(len(outputs))), boxes=layout)
     return select_objects(find_objects(outputs, reading, size, with_duplicates=True), layout, size)
 
 
 def select_objects(candidates: np.ndarray, layout: str, size: Size) -> np.ndarray:
-    """The candidates [N, 6] that Frigate keeps.  The most likely one must come first."""
+    """The candidates [N, 6] that Frigate keeps. The most likely one must come first."""
     found = candidates[candidates[:, 5] > MIN_CONFIDENCE].astype(np.float64)
     if layout == "yolo-nas":
         return found
     if layout == "yolov7":
         found[:, :2] = np.maximum(found[:, :2], 0)
         found[:, 2:4] = np.minimum(found[:, 2:4], size[::-1])
-    # Frigate ignores the classes, and gives OpenCV the second corner in place of the size.
-    # So six columns in front have the boxes as OpenCV sees them, all of class 0.  They are cut off afterwards.
-    compared = np.column_stack([found[:, :2], found[:, :2] + found[:, 2:4], np.zeros((len(found), 2))])
+
+    # Frigate ignores the classes, and gives OpenCV the second corner in place of the size. So six
+    # columns in front have the boxes as OpenCV sees them, all of class 0. They are cut off
+    # afterwards.
+    compared = np.column_stack(
+        [found[:, :2], found[:, :2] + found[:, 2:4], np.zeros((len(found), 2))]
+    )
     return drop_duplicates(np.hstack([compared, found]), MAX_OVERLAP)[:, 6:]

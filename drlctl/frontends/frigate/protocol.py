@@ -1,4 +1,4 @@
-"""The messages of Frigate's ZeroMQ plugin.  The first part of a request is JSON:
+"""The messages of Frigate's ZeroMQ plugin. The first part of a request is JSON:
 
     model_request, model_name            -->  JSON: model_available, model_loaded
     model_data, model_name, and the file -->  JSON: model_saved, model_loaded
@@ -31,15 +31,23 @@ class Header(msgspec.Struct, frozen=True):
     model_request: bool = False
     model_data: bool = False
     model_name: Annotated[str, msgspec.Meta(max_length=255)] = ""
-    shape: Annotated[tuple[Annotated[int, msgspec.Meta(ge=1, le=65_535)], ...], msgspec.Meta(max_length=4)] = ()
+    shape: Annotated[
+        tuple[Annotated[int, msgspec.Meta(ge=1, le=65_535)], ...], msgspec.Meta(max_length=4)
+    ] = ()
     dtype: Literal["uint8", "float32"] = "uint8"
     model_type: Annotated[str, msgspec.Meta(max_length=32)] = ""
 
 
 def read_message(parts: list[Frame]) -> tuple[Header, Frame]:
-    """The header of a message, and what follows it.  A REQ socket sends an empty part first.  Raises InvalidInput."""
+    """The header of a message, and what follows it.
+
+    A REQ socket sends an empty part first. Raises InvalidInput.
+    """
     if len(parts) not in (2, 3) or len(parts[0]) or len(parts[1]) > 4096:
-        raise InvalidInput(f"expected a short JSON header and at most one more part from a REQ socket, got {len(parts)} parts")
+        raise InvalidInput(
+            "expected a short JSON header and at most one more part from a REQ socket, got"
+            f" {len(parts)} parts"
+        )
     try:
         return msgspec.json.decode(parts[1], type=Header), parts[2] if len(parts) == 3 else b""
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
@@ -55,29 +63,44 @@ def describe_losses(losses: str) -> list[bytes]:
     """The parts of a reply before its rows."""
     if not losses:
         return []
-    return [msgspec.json.encode({"shape": (NUM_ROWS, 6), "dtype": "float32", "exact": False, "produced_by": losses})]
+    return [
+        msgspec.json.encode(
+            {"shape": (NUM_ROWS, 6), "dtype": "float32", "exact": False, "produced_by": losses}
+        )
+    ]
 
 
 def to_image(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
-    """Frigate's tensor in any of its layouts -> the bytes that it was made of, uint8 [H, W, 3].  Raises InvalidTensor.
+    """Frigate's tensor in any of its layouts -> the bytes that it was made of, uint8 [H, W, 3].
 
-    Floats are in 0..1 or in 0..255.  If no value is above 1, the model's scale tells which.
+    Raises InvalidTensor.
+
+    Floats are in 0..1 or in 0..255. If no value is above 1, the model's scale tells which.
     """
     values = tensor.squeeze()
     if values.ndim != 3 or 3 not in (values.shape[0], values.shape[2]):
         raise InvalidTensor(f"expected one colour image, got {tensor.dtype}{list(tensor.shape)}")
+
     values = values if values.shape[2] == 3 else values.transpose(1, 2, 0)
     if values.dtype == np.uint8:
         return values
+
     highest = values.max()
     if not 0 <= values.min() <= highest <= 255:
-        raise InvalidTensor(f"expected floats in 0..1 or 0..255, got {values.min():g} to {highest:g}")
-    are_levels = highest > 1 or (manifest.frame.spec.scale == 1 and np.array_equal(values, np.rint(values)))
+        raise InvalidTensor(
+            f"expected floats in 0..1 or 0..255, got {values.min():g} to {highest:g}"
+        )
+
+    are_levels = highest > 1 or (
+        manifest.frame.spec.scale == 1 and np.array_equal(values, np.rint(values))
+    )
     return np.rint(values if are_levels else values * np.float32(255)).astype(np.uint8)
 
 
 def to_rows(objects: np.ndarray, height: int, width: int) -> bytes:
-    """Objects as x1, y1, x2, y2 in pixels, class and probability, the most likely first -> Frigate's reply."""
+    """Objects as x1, y1, x2, y2 in pixels, class and probability, the most likely first ->
+    Frigate's reply.
+    """
     rows = np.zeros((NUM_ROWS, 6), np.float32)
     for row, (x1, y1, x2, y2, number, probability) in zip(rows, objects, strict=False):
         row[:] = number, probability, y1 / height, x1 / width, y2 / height, x2 / width

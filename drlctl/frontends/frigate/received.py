@@ -1,4 +1,7 @@
-"""The model file that Frigate has sent.  It runs whole in this process, until the device has a model of that name."""
+"""The model file that Frigate has sent.
+
+It runs whole in this process, until the device has a model of that name.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,10 @@ FILE_NAME = "frigate.onnx"
 
 
 class ReceivedModels:
-    """Keeps the latest model file from Frigate in `folder`.  Its name comes from an untrusted peer, so it is never used as a path."""
+    """Keeps the latest model file from Frigate in `folder`.
+
+    Its name comes from an untrusted peer, so it is never used as a path.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE_NAME
@@ -33,17 +39,44 @@ class ReceivedModels:
         return self._loaded is not None and self._loaded[0] == file_name
 
     def add(self, file_name: str, content: bytes, model: str) -> None:
-        """Load and save a file.  `model`: the name under which the device should get it.  Raises InvalidModel and OSError."""
+        """Load and save a file.
+
+        `model`: the name under which the device should get it. Raises InvalidModel and OSError.
+        """
         try:
-            # The file has all its weights (`{}`), and there are no inputs for a trial run (`list` makes an empty one).
-            session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())), (CPU,))
+            # The file has all its weights (`{}`), and there are no inputs for a trial run (`list`
+            # makes an empty one).
+            session = ProviderSession(
+                Graph(
+                    file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())
+                ),
+                (CPU,),
+            )
         except Exception as exc:  # the errors of ONNX Runtime have no common base
-            raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
+            raise InvalidModel(
+                f"Frigate's file is no ONNX model that can be loaded: {exc}"
+            ) from exc
+
         write_atomically(self._path, content)
         self._loaded = (file_name, session)
-        add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--prediction-type", "boxes"]
-        details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled IMAGES"}
-        log_state("Frigate's model is loaded; it runs here, without offloading, if the device lacks it", details, "warning")
+        add = [
+            "drlctl",
+            "models",
+            "add",
+            str(self._path),
+            f"--name={model}",
+            "--prediction-type",
+            "boxes",
+        ]
+        details = {
+            "sha256": hashlib.sha256(content).hexdigest(),
+            "to_offload": f"{shlex.join(add)} --unlabelled IMAGES",
+        }
+        log_state(
+            "Frigate's model is loaded; it runs here, without offloading, if the device lacks it",
+            details,
+            "warning",
+        )
 
     def detect(self, tensor: np.ndarray, model_type: str) -> tuple[np.ndarray, int, int]:
         """The objects in Frigate's tensor, as rows of `find_objects`, and its height and width.

@@ -1,9 +1,11 @@
 """The socket for Frigate's plugin, and the time limits of its requests.
 
-The plugin has one request under way.  It never asks again after a failed first handshake, and it treats a late reply as no objects.
-So every request gets a reply in time, also while the device is away.  The protocol cannot report errors, so they are logged.
-Frames do not name their model.  One from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
-The exception is a server with one model for all frames that accepts no files: it answers such a frame too.
+The plugin has one request under way. It never asks again after a failed first handshake, and it
+treats a late reply as no objects. So every request gets a reply in time, also while the device is
+away. The protocol cannot report errors, so they are logged. Frames do not name their model. One
+from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
+The exception is a server with one model for all frames that accepts no files: it answers such a
+frame too.
 """
 
 from __future__ import annotations
@@ -25,15 +27,19 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.sockets import Context, Poller, Waker
 
 DEADLINE_SHARE, LAST_SHARE = 0.8, 0.9
-"""Shares of Frigate's timeout.  The first is a frame's deadline.  At the second, Frigate gets no objects if the device is still silent."""
+"""Shares of Frigate's timeout.
+
+The first is a frame's deadline. At the second, Frigate gets no objects if the device is still
+silent.
+"""
 HANDSHAKE_S = 1.0
 """Longest wait for the device in a handshake."""
 FILE_S = 25.0
 """Longest time to load a file of Frigate, which waits for 30 s."""
 LONGEST_WAIT_S = 0.5
-"""Longest wait for a message.  A signal that another thread gets does not end the wait."""
+"""Longest wait for a message. A signal that another thread gets does not end the wait."""
 MAX_OPEN = 32
-"""Most requests under way.  Frigate has one for each of its detectors."""
+"""Most requests under way. Frigate has one for each of its detectors."""
 MAX_OPEN_BYTES = 2 * MAX_TENSOR_BYTES
 """Most bytes of frames and files in all requests that are under way."""
 MAX_PEERS = 256
@@ -50,7 +56,7 @@ class _OpenRequest(NamedTuple):
 
 
 class FrigateServer:
-    """Serves Frigate's plugins.  Raises InvalidConfig for an address that cannot be used."""
+    """Serves Frigate's plugins. Raises InvalidConfig for an address that cannot be used."""
 
     def __init__(self, config: FrigateConfig, client: Client) -> None:
         self._timeout_s = config.timeout_s
@@ -62,7 +68,9 @@ class FrigateServer:
         self._is_stopping = False
         with ExitStack() as stack:
             context = stack.enter_context(Context())
-            self._router = stack.enter_context(closing(context.open_router(config.listen, max_part_bytes=MAX_TENSOR_BYTES)))
+            self._router = stack.enter_context(
+                closing(context.open_router(config.listen, max_part_bytes=MAX_TENSOR_BYTES))
+            )
             self._waker = stack.enter_context(closing(Waker()))
             self._threads = ThreadPoolExecutor(MAX_OPEN, "frigate")
             stack.callback(self._threads.shutdown, wait=False, cancel_futures=True)
@@ -75,14 +83,16 @@ class FrigateServer:
         with self._resources:
             while not self._is_stopping:
                 now_s = time.perf_counter()
-                poller.wait(min([LONGEST_WAIT_S, *(request.due_at_s - now_s for request in self._open)]))
+                poller.wait(
+                    min([LONGEST_WAIT_S, *(request.due_at_s - now_s for request in self._open)])
+                )
                 self._waker.clear()
                 self._reply_to_ended()
                 if (message := self._router.recv()) is not None:
                     self._begin(*message)
 
     def stop(self) -> None:
-        """End `run`.  Any thread may call it."""
+        """End `run`. Any thread may call it."""
         self._is_stopping = True
         self._waker.wake()
 
@@ -93,27 +103,58 @@ class FrigateServer:
         except DrlctlError as exc:
             self._fail(peer, NO_OBJECTS, str(exc))
             return
+
         if header.model_request:
             self._file_names[peer] = header.model_name
             if len(self._file_names) > MAX_PEERS:
                 del self._file_names[next(iter(self._file_names))]
         elif peer not in self._file_names and not self._has_one_model:
             return
-        work, limit_s, otherwise = self._plan_work(self._file_names.get(peer, ""), header, content, now_s)
-        if len(self._open) >= MAX_OPEN or len(content) + sum(request.num_bytes for request in self._open) > MAX_OPEN_BYTES:
-            self._fail(peer, otherwise, f"at most {MAX_OPEN} requests with {MAX_OPEN_BYTES} bytes may be under way")
+
+        work, limit_s, otherwise = self._plan_work(
+            self._file_names.get(peer, ""), header, content, now_s
+        )
+        if (
+            len(self._open) >= MAX_OPEN
+            or len(content) + sum(request.num_bytes for request in self._open) > MAX_OPEN_BYTES
+        ):
+            self._fail(
+                peer,
+                otherwise,
+                f"at most {MAX_OPEN} requests with {MAX_OPEN_BYTES} bytes may be under way",
+            )
             return
-        self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work), len(content)))
+
+        self._open.append(
+            _OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work), len(content))
+        )
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
-    def _plan_work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], list[bytes]], float, bytes]:
-        """The function that makes the reply, its time limit, and the reply to send if it fails or is late."""
+    def _plan_work(
+        self, file_name: str, header: Header, content: Frame, now_s: float
+    ) -> tuple[Callable[[], list[bytes]], float, bytes]:
+        """The function that makes the reply, its time limit, and the reply to send if it fails or
+        is late.
+        """
         if header.model_request:
-            return lambda: [self._detector.handshake(file_name)], HANDSHAKE_S, self._detector.answer_without_device(file_name)
+            return (
+                lambda: [self._detector.handshake(file_name)],
+                HANDSHAKE_S,
+                self._detector.answer_without_device(file_name),
+            )
         if header.model_data:
-            return lambda: [self._detector.receive(file_name, content)], FILE_S, encode_status(model_saved=False, model_loaded=False)
+            return (
+                lambda: [self._detector.receive(file_name, content)],
+                FILE_S,
+                encode_status(model_saved=False, model_loaded=False),
+            )
+
         deadline_at_s = now_s + DEADLINE_SHARE * self._timeout_s
-        return partial(self._detector.detect, file_name, header, content, deadline_at_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
+        return (
+            partial(self._detector.detect, file_name, header, content, deadline_at_s),
+            LAST_SHARE * self._timeout_s,
+            NO_OBJECTS,
+        )
 
     def _reply_to_ended(self) -> None:
         now_s = time.perf_counter()

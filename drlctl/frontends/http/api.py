@@ -1,13 +1,18 @@
-"""The addresses below /v2, which pass requests to a device.  They follow the Open Inference Protocol, which Triton's clients speak.
+"""The addresses below /v2, which pass requests to a device.
+
+They follow the Open Inference Protocol, which Triton's clients speak.
 
 GET  /v2                                    the server
-GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its device can also compute
+GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its device can also
+                                            compute
 GET  /v2/models                             the names of the models; not in the protocol
 POST /v2/repository/index                   the same, as Triton lists them
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
-POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a text, image or WAV file as the whole body
+POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a text, image or
+                                            WAV file as the whole body
 
-It runs in the device's event loop.  Large inputs and outputs are converted in threads, so that decisions do not wait for them.
+It runs in the device's event loop. Large inputs and outputs are converted in threads, so that
+decisions do not wait for them.
 """
 
 from __future__ import annotations
@@ -44,7 +49,15 @@ from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerError, UnknownModel, describe_unknown_name, find_similar_name
+from drlctl.runtime.errors import (
+    DrlctlError,
+    InvalidInput,
+    OutOfMemory,
+    PeerError,
+    UnknownModel,
+    describe_unknown_name,
+    find_similar_name,
+)
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.media.images import JPEG_OR_PNG
@@ -53,7 +66,17 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, p
 
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
-OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "decision", "exact", "fresh", "bgr")
+OPTIONS = (
+    "deadline_s",
+    "tenant",
+    "stream",
+    "frame_at_s",
+    "max_similarity",
+    "decision",
+    "exact",
+    "fresh",
+    "bgr",
+)
 """The names in RequestOptions that a query or the parameters of a request may have."""
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES
@@ -78,9 +101,18 @@ _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
 """Matches the datatype of texts in JSON, and any escape that could hide it."""
 _INDEX = "/v2/repository/index"
-_MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
+_MODEL_PATH = re.compile(
+    r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?"
+)
 """Version 1 means any version, because clients of numbered repositories ask for it."""
-_STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (OutOfMemory, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
+_STATUSES = (
+    (DeadlineMissed, 504),
+    (Overloaded, 503),
+    (OutOfMemory, 503),
+    (InvalidInput, 400),
+    (PeerError, 503),
+    (DrlctlError, 500),
+)
 
 
 class _Refusal(Exception):
@@ -92,23 +124,29 @@ class _Refusal(Exception):
 
 
 class InferenceApi:
-    """Answers the requests of one event loop.  While `device` is None, the models are not ready."""
+    """Answers the requests of one event loop. While `device` is None, the models are not ready."""
 
     def __init__(self) -> None:
-        PngImagePlugin.MAX_TEXT_MEMORY = 2 << 20  # by default, a header of 70 kB may inflate to 64 MiB
+        # By default, a header of 70 kB may inflate to 64 MiB.
+        PngImagePlugin.MAX_TEXT_MEMORY = 2 << 20
         self.device: LocalDevice | None = None
         self._held_bytes = self._num_unanswered = 0
         self._room_bytes = read_free_memory_bytes() / 8  # a body is copied several times
         self._uploads: dict[HttpConnection, tuple[float, bytearray]] = {}
 
     async def respond(self, request: HttpRequest) -> HttpResponse:
-        """The response to a request below /v2.  Failures have the JSON `{"error": text}`."""
+        """The response to a request below /v2. Failures have the JSON `{"error": text}`."""
         path = request.path.removesuffix("/")
         match = _MODEL_PATH.fullmatch(path)
         body = bytearray()
         device = None
         try:
-            if match is None or match["action"] != "infer" or request.method != "POST" or (device := self.device) is None:
+            if (
+                match is None
+                or match["action"] != "infer"
+                or request.method != "POST"
+                or (device := self.device) is None
+            ):
                 return self._describe(request.method, path, match)
             await self._receive(request, body)
             if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
@@ -119,8 +157,13 @@ class InferenceApi:
             finally:
                 self._num_unanswered -= 1
         except (_Refusal, DrlctlError) as exc:
-            status = exc.status if isinstance(exc, _Refusal) else next(status for kind, status in _STATUSES if isinstance(exc, kind))
-            if device and not isinstance(exc, RequestFailed):  # the device has not seen this failure, but its health must
+            status = (
+                exc.status
+                if isinstance(exc, _Refusal)
+                else next(status for kind, status in _STATUSES if isinstance(exc, kind))
+            )
+            # The device has not seen this failure, but its health must.
+            if device and not isinstance(exc, RequestFailed):
                 device.count_refusal("bad_input" if status < 500 else "overload")
             return make_api_error(status, str(exc))
         finally:
@@ -129,12 +172,32 @@ class InferenceApi:
     def _describe(self, method: str, path: str, match: re.Match[str] | None) -> HttpResponse:
         """The response to any request that causes no inference."""
         is_inference = match is not None and match["action"] == "infer"
-        if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX):
-            raise _Refusal(404, "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME with /ready or /infer")
-        if method not in (allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")):
-            return make_api_error(405, f"expected {allowed[0]}, got {method}", {"Allow": ", ".join(allowed)})
+        if match is None and path not in (
+            "/v2",
+            "/v2/health/live",
+            "/v2/health/ready",
+            "/v2/models",
+            _INDEX,
+        ):
+            raise _Refusal(
+                404,
+                "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME"
+                " with /ready or /infer",
+            )
+        if method not in (
+            allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")
+        ):
+            return make_api_error(
+                405, f"expected {allowed[0]}, got {method}", {"Allow": ", ".join(allowed)}
+            )
         if path == "/v2":
-            return _respond_json({"name": "drlctl", "version": SOFTWARE_VERSION, "extensions": ["binary_tensor_data", "classification"]})
+            return _respond_json(
+                {
+                    "name": "drlctl",
+                    "version": SOFTWARE_VERSION,
+                    "extensions": ["binary_tensor_data", "classification"],
+                }
+            )
         if path == "/v2/health/live":
             return _respond_json({"live": True})
         if self.device is None:
@@ -144,20 +207,29 @@ class InferenceApi:
         if path == "/v2/models":
             return _respond_json({"models": self.device.model_names})
         if path == _INDEX:
-            return _respond_json([{"name": name, "version": "1", "state": "READY"} for name in self.device.model_names])
+            return _respond_json(
+                [
+                    {"name": name, "version": "1", "state": "READY"}
+                    for name in self.device.model_names
+                ]
+            )
         if match is not None:
             manifest = _find_model(self.device, match).manifest
             if match["action"] != "ready":
-                return _respond_json(describe_config(manifest) if match["action"] else describe_model(manifest))
+                return _respond_json(
+                    describe_config(manifest) if match["action"] else describe_model(manifest)
+                )
         return _respond_json({"ready": True})
 
     async def _receive(self, request: HttpRequest, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
-        if request.received_at_s and "content-encoding" not in request.headers:  # it has arrived with the headers
+        # It has arrived with the headers.
+        if request.received_at_s and "content-encoding" not in request.headers:
             self._check_room(0, len(request.unread))
             self._held_bytes += len(request.unread)
             body += request.unread
             return
+
         self._check_room(0, _read_length(request, "content-length") or 0)
         self._uploads[request.connection] = time.perf_counter(), body
         try:
@@ -180,7 +252,10 @@ class InferenceApi:
         small_bytes = min(SMALL_BODY_BYTES, room_bytes / MAX_CONNECTIONS)
         while num_bytes + more_bytes > small_bytes and self._held_bytes + more_bytes > room_bytes:
             if more_bytes > room_bytes or not self._end_stalled_upload():
-                raise _Refusal(503, f"the bodies of unfinished requests may take only {room_bytes / 1e6:.0f} MB")
+                raise _Refusal(
+                    503,
+                    f"the bodies of unfinished requests may take only {room_bytes / 1e6:.0f} MB",
+                )
 
     def _end_stalled_upload(self) -> bool:
         for connection, (began_at_s, body) in self._uploads.items():
@@ -193,7 +268,10 @@ class InferenceApi:
 
 
 async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
-    """The decompressed body in small parts, between which the limits are checked.  Raises zlib.error."""
+    """The decompressed body in small parts, between which the limits are checked.
+
+    Raises zlib.error.
+    """
     encoding = request.headers.get("content-encoding", "identity")
     if encoding not in ("identity", "gzip", "deflate"):
         raise _Refusal(415, f"a compressed body must have gzip or deflate, got {encoding[:100]!r}")
@@ -201,14 +279,18 @@ async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
         while part := await request.connection.read(request):
             yield part
         return
+
     unpacker = zlib.decompressobj(zlib.MAX_WBITS + 32)  # with the header of either gzip or zlib
     while rest := bytes(await request.connection.read(request)):
         was_complete = unpacker.eof
-        while not unpacker.eof and (plain := await asyncio.to_thread(unpacker.decompress, rest, SMALL_BODY_BYTES)):
+        while not unpacker.eof and (
+            plain := await asyncio.to_thread(unpacker.decompress, rest, SMALL_BODY_BYTES)
+        ):
             yield plain
             rest = unpacker.unconsumed_tail
         if was_complete or unpacker.unused_data:
             raise zlib.error("it has data after its end; compress it as one stream")
+
     if not unpacker.eof:
         raise zlib.error("it is incomplete")
 
@@ -220,15 +302,21 @@ def _find_model(device: LocalDevice, path: re.Match[str]) -> ServedModel:
         raise _Refusal(404, str(exc)) from exc
 
 
-async def _infer(device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray) -> HttpResponse:
-    """Answer an inference request.  Unless its path names a version, any may answer."""
+async def _infer(
+    device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray
+) -> HttpResponse:
+    """Answer an inference request. Unless its path names a version, any may answer."""
     lag_s = request.connection.measure_lag_s(request)
-    for _ in range(1 + MAX_REPEATS):  # a release may replace the version while a thread prepares the input
+    # A release may replace the version while a thread prepares the input.
+    for _ in range(1 + MAX_REPEATS):
         asked, prepared = await _prepare(device, path, request, body)
         inputs = pack(prepared.input.tensors)
-        outcome, outputs = await device.submit(prepared.submit, inputs, request.received_at_s, lag_s)
+        outcome, outputs = await device.submit(
+            prepared.submit, inputs, request.received_at_s, lag_s
+        )
         if outcome.status != "bad_input" or not outcome.next_version or path["version"]:
             break
+
     if sum(map(len, outputs.frames)) <= QUICK_OUTPUT_BYTES:
         return _build_response(prepared, outcome, outputs, asked)
     return await asyncio.to_thread(_build_response, prepared, outcome, outputs, asked)
@@ -237,7 +325,9 @@ async def _infer(device: LocalDevice, path: re.Match[str], request: HttpRequest,
 async def _prepare(
     device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray
 ) -> tuple[InferenceRequest | None, PreparedRequest]:
-    """The JSON of a request, and the request for the version whose turn it is, or else for another one that takes the input."""
+    """The JSON of a request, and the request for the version whose turn it is, or else for another
+    one that takes the input.
+    """
     others = [] if path["version"] else device.list_rollout_versions(path["name"])
     options = _read_query(request.query, path["name"])
     error = ""
@@ -245,10 +335,20 @@ async def _prepare(
         try:
             asked, data = await _parse_body(request, body, model.manifest)
             if asked:
-                options = options | {"tensors": True, "outputs": [each.name for each in asked.outputs or ()]}
+                options = options | {
+                    "tensors": True,
+                    "outputs": [each.name for each in asked.outputs or ()],
+                }
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
-            prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
+            prepare = partial(
+                prepare_request,
+                data,
+                options,
+                model,
+                request.received_at_s,
+                is_second_choice=bool(error),
+            )
             if is_quick_to_convert(data, model.manifest):
                 return asked, prepare()
             return asked, await _prepare_in_thread(device, prepare, data, model.manifest)
@@ -260,40 +360,70 @@ async def _prepare(
 async def _prepare_in_thread(
     device: LocalDevice, prepare: Callable[[], PreparedRequest], data: Data, manifest: Manifest
 ) -> PreparedRequest:
-    """Before a native decoder reads an image in this process, the worker process shows that the file does not crash it."""
+    """Before a native decoder reads an image in this process, the worker process shows that the
+    file does not crash it.
+    """
     if isinstance(data, np.ndarray) and is_file_array(data, manifest):
         data = data.tobytes()
     is_drawing = takes_drawing(manifest, None)
-    is_harmless = not isinstance(data, bytes | bytearray) or (data.startswith(JPEG_OR_PNG) and not is_drawing)
+    is_harmless = not isinstance(data, bytes | bytearray) or (
+        data.startswith(JPEG_OR_PNG) and not is_drawing
+    )
     if is_harmless and manifest.text is None:
         return await asyncio.to_thread(prepare)
     if manifest.images is not None and isinstance(data, bytes | bytearray):
-        await device.try_image(pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None)
-    return await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
+        await device.try_image(
+            pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None
+        )
+
+    # One at a time, as each may take half the memory.
+    return await asyncio.wrap_future(_READER.submit(prepare))
 
 
-async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest) -> tuple[InferenceRequest | None, Data]:
-    """The JSON of a request, and its input.  A text, an image or a WAV file has none of the protocol's JSON."""
+async def _parse_body(
+    request: HttpRequest, body: bytearray, manifest: Manifest
+) -> tuple[InferenceRequest | None, Data]:
+    """The JSON of a request, and its input.
+
+    A text, an image or a WAV file has none of the protocol's JSON.
+    """
     json_bytes = _read_length(request, JSON_LENGTH)
-    is_text = manifest.text is not None and request.headers.get("content-type", "").startswith("text/plain")
+    is_text = manifest.text is not None and request.headers.get("content-type", "").startswith(
+        "text/plain"
+    )
     if json_bytes is None and (is_text or not body[:1024].lstrip().startswith(b"{")):
         if not body:
-            raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
+            raise InvalidInput(
+                "the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or"
+                " JSON with `inputs`"
+            )
         if request.headers.get("content-type", "").startswith("multipart/"):
-            raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
+            raise _Refusal(
+                415,
+                "forms are not supported; send the file as the whole body, such as with `curl"
+                " --data-binary @photo.jpg`",
+            )
         return None, body
-    may_have_texts = manifest.text is not None and json_bytes is None and len(body) <= SMALL_BODY_BYTES
+    may_have_texts = (
+        manifest.text is not None and json_bytes is None and len(body) <= SMALL_BODY_BYTES
+    )
     if may_have_texts and (texts := read_plain_texts(body)):
         return None, texts
 
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
-        raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")
+        raise InvalidInput(
+            f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes"
+        )
     if json_bytes > MAX_JSON_BYTES:
-        raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
+        raise _Refusal(
+            413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data"
+        )
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
     # Binary numbers and files need no parsing, but binary texts do.
-    if len(body) <= QUICK_JSON_BYTES or (json_bytes <= QUICK_JSON_BYTES and (takes_files(manifest) or not _TEXTS.search(parts[0]))):
+    if len(body) <= QUICK_JSON_BYTES or (
+        json_bytes <= QUICK_JSON_BYTES and (takes_files(manifest) or not _TEXTS.search(parts[0]))
+    ):
         return read_request(*parts)
     return await asyncio.wrap_future(_READER.submit(read_request, *parts))
 
@@ -304,10 +434,17 @@ def _read_query(query: str, model: str) -> RequestOptions:
 
 
 def _read_options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
-    """The options in a query or in parameters.  Parameters for other servers are ignored, unless they look like a mistyped option."""
+    """The options in a query or in parameters.
+
+    Parameters for other servers are ignored, unless they look like a mistyped option.
+    """
     for name in sorted(given.keys() - {*OPTIONS, *(() if is_query else TRITON_PARAMETERS)}):
-        if is_query or (len(name) < 100 and find_similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)):
+        if is_query or (
+            len(name) < 100
+            and find_similar_name(name, ("deadline_s", "max_similarity"), at_least=0.8)
+        ):
             raise InvalidInput(describe_unknown_name("option", name[:100], OPTIONS))
+
     known = {name: given[name] for name in OPTIONS if name in given}
     try:
         if timeout_us := msgspec.convert(given.get("timeout", 0), float):  # of Triton's clients
@@ -324,26 +461,52 @@ def _read_length(request: HttpRequest, header: str) -> int | None:
     return int(text) if text is not None else None
 
 
-def _build_response(prepared: PreparedRequest, outcome: Outcome, payload: Payload, asked: InferenceRequest | None) -> HttpResponse:
-    """The findings for a file, or the tensors that the JSON has `asked` for.  Raises RequestFailed."""
+def _build_response(
+    prepared: PreparedRequest, outcome: Outcome, payload: Payload, asked: InferenceRequest | None
+) -> HttpResponse:
+    """The findings for a file, or the tensors that the JSON has `asked` for.
+
+    Raises RequestFailed.
+    """
     manifest = prepared.model.manifest
     try:
         response = prepared.read((outcome, unpack(payload).tensors))
-    except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
+    # Tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that.
+    except InputRefused as exc:
         response = exc.response
         if asked is None or not response.tensors:
             raise
+
     named = {"model_name": response.model, "model_version": response.version}
     if asked is None:
-        return _respond_json({**named, **report_findings(response, manifest), "parameters": report_computation(response)})
+        return _respond_json(
+            {
+                **named,
+                **report_findings(response, manifest),
+                "parameters": report_computation(response),
+            }
+        )
+
     outputs = encode_outputs(response.tensors, asked, manifest)
-    warning = {"warning": response.outcome.message} if response.outcome.status not in ANSWERED else {}
+    warning = (
+        {"warning": response.outcome.message} if response.outcome.status not in ANSWERED else {}
+    )
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**named, **same_id, "outputs": outputs.described, "parameters": report_computation(response) | warning}
+    described = {
+        **named,
+        **same_id,
+        "outputs": outputs.described,
+        "parameters": report_computation(response) | warning,
+    }
     if not outputs.binary:
         return _respond_json(described)
+
     text = msgspec.json.encode(described)
-    return HttpResponse(b"".join([text, *outputs.binary]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
+    return HttpResponse(
+        b"".join([text, *outputs.binary]),
+        headers={JSON_LENGTH: str(len(text))},
+        media_type="application/octet-stream",
+    )
 
 
 def _respond_json(value: object) -> HttpResponse:

@@ -1,4 +1,7 @@
-"""The device whose event loop serves the HTTP API. Its models and limits are read from its state machine, so they are always current."""
+"""The device whose event loop serves the HTTP API.
+
+Its models and limits are read from its state machine, so they are always current.
+"""
 
 from __future__ import annotations
 
@@ -34,18 +37,29 @@ class LocalDevice:
         return self._node.is_sick
 
     def find_model(self, name: str, version: str) -> ServedModel:
-        """A model in this version; if that is empty, in the one that the next request should use. Raises UnknownModel."""
+        """A model in this version; if that is empty, in the one that the next request should use.
+
+        Raises UnknownModel.
+        """
         hosted = self._assigner.find_next_model(name) or self._node.models.in_use.get(name)
         if hosted is None:
             raise UnknownModel(describe_unknown_name("model", name[:100], self.model_names))
+
         manifest = hosted.manifest
         if version not in ("", hosted.version):
             held = self._find_held(name)
             if version not in held:
                 raise UnknownModel(f"the device has only version {hosted.version} of {name}")
             manifest = held[version]
+
         limits = self._node.limits
-        return ServedModel(manifest, self._node.is_emulated, limits.deadline_s or DEADLINE_S, limits.timeout_s, num_breaks=0)
+        return ServedModel(
+            manifest,
+            self._node.is_emulated,
+            limits.deadline_s or DEADLINE_S,
+            limits.timeout_s,
+            num_breaks=0,
+        )
 
     def list_rollout_versions(self, name: str) -> list[ServedModel]:
         """All versions of a model that the device serves during a rollout; empty at other times."""
@@ -55,5 +69,7 @@ class LocalDevice:
 
     def _find_held(self, name: str) -> dict[str, Manifest]:
         return {
-            hosted.version: hosted.manifest for release in self._node.get_feature(Releases).held if (hosted := release.models.get(name))
+            hosted.version: hosted.manifest
+            for release in self._node.get_feature(Releases).held
+            if (hosted := release.models.get(name))
         }

@@ -20,12 +20,15 @@ RELEASE_S = 60.0
 
 
 class HttpFrontend:
-    """Serves until it is closed.  Raises what `PagesConfig.serve` raises.
+    """Serves until it is closed. Raises what `PagesConfig.serve` raises.
 
-    `controller` as in `make_page_routes`.  `controls`: the URL of a Playground (drlctl/workflows/playground.py); empty for no controls.
+    `controller` as in `make_page_routes`. `controls`: the URL of a Playground
+    (drlctl/workflows/playground.py); empty for no controls.
     """
 
-    def __init__(self, config: PagesConfig, health: Health, controller: str = "", controls: str = "") -> None:
+    def __init__(
+        self, config: PagesConfig, health: Health, controller: str = "", controls: str = ""
+    ) -> None:
         self._api = InferenceApi()
         routes = dict(make_page_routes(controller, "controls.js" if controls else "try.js"))
         if controls:
@@ -34,7 +37,9 @@ class HttpFrontend:
         self.address = self._server.address
 
     async def _control(self, url: str, request: HttpRequest) -> HttpResponse:
-        """Let the playground validate and apply a change, and give the uplink the bandwidth in its settings."""
+        """Let the playground validate and apply a change, and give the uplink the bandwidth in its
+        settings.
+        """
         response = await forward(url, request, RELEASE_S)
         if response.status != 200 or isinstance(response.body, bytes):
             return response

@@ -1,7 +1,9 @@
-"""The web page of a device, on which a user drops an image to see the model's response.  try.js implements that.
+"""The web page of a device, on which a user drops an image to see the model's response. try.js
+implements that.
 
-If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's dashboard with try.js added.
-It then forwards the paths in OF_CONTROLLER to the controller, so that one address serves both.
+If the device is given the address of a controller's pages, as under `drlctl up`, it serves the
+controller's dashboard with try.js added. It then forwards the paths in OF_CONTROLLER to the
+controller, so that one address serves both.
 """
 
 from __future__ import annotations
@@ -20,11 +22,14 @@ LIVE_PAGE = "drlctl.controller.dashboard"
 """The package with the files of the dashboard."""
 OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
 RESPONSE_S = 5.0
-"""Longest silence of the controller.  It sends an event each second."""
+"""Longest silence of the controller. It sends an event each second."""
 
 
 def make_page_routes(controller: str, script: str) -> Routes:
-    """The routes.  `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty for none.
+    """The routes.
+
+    `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty
+    for none.
 
     `script`: the file of this package that the page loads.
     """
@@ -33,12 +38,18 @@ def make_page_routes(controller: str, script: str) -> Routes:
         "/": make_file_route(LIVE_PAGE if controller else __package__, "index.html", head),
         **make_asset_routes(LIVE_PAGE, "page.css", "page.js", "elements.js"),
         **make_asset_routes(__package__, "try.js", script),
-        **{path: partial(forward, controller + path) for path in (OF_CONTROLLER if controller else ())},
+        **{
+            path: partial(forward, controller + path)
+            for path in (OF_CONTROLLER if controller else ())
+        },
     }
 
 
 async def forward(url: str, request: HttpRequest, timeout_s: float = RESPONSE_S) -> HttpResponse:
-    """The response of `url` to the request's query.  In HTTP/1.0, its body is all that follows the headers."""
+    """The response of `url` to the request's query.
+
+    In HTTP/1.0, its body is all that follows the headers.
+    """
     place = urlsplit(url)
     target = f"{place.path}?{request.query}".encode("latin-1")
     with ExitStack() as undo:
@@ -52,11 +63,16 @@ async def forward(url: str, request: HttpRequest, timeout_s: float = RESPONSE_S)
         except (OSError, EOFError):
             return HttpResponse(b"The controller does not respond.\n", 502)
         undo.pop_all()
+
     media_type = message_from_bytes(headers)["content-type"]
-    return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), media_type, PAGE_HEADERS)
+    return HttpResponse(
+        _stream_body(reader, writer), int(first.split()[1]), media_type, PAGE_HEADERS
+    )
 
 
-async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncGenerator[bytes]:
+async def _stream_body(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> AsyncGenerator[bytes]:
     try:
         while part := await asyncio.wait_for(reader.read(1 << 16), RESPONSE_S):
             yield part

@@ -1,4 +1,6 @@
-"""`drlctl evaluate` as a function: run every policy live, and write records and summary into a run folder."""
+"""`drlctl evaluate` as a function: run every policy live, and write records and summary into a run
+folder.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,14 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.comparison.matchup import open_live_matchup
-from drlctl.workflows.comparison.policies import BESIDE_A_JOB, BY_DEFAULT, FOR_SLOW_MODELS, LEARNED, choose_reference, copy_learning_curve
+from drlctl.workflows.comparison.policies import (
+    BESIDE_A_JOB,
+    BY_DEFAULT,
+    FOR_SLOW_MODELS,
+    LEARNED,
+    choose_reference,
+    copy_learning_curve,
+)
 from drlctl.workflows.profiles.profiling import ensure_pair
 
 LIVE_EPISODE_S = 12.0
@@ -30,16 +39,31 @@ FEWEST_LIVE_REQUESTS = 10
 
 
 def plan_live(
-    given: Scenario, model: str, path: Path | None, names: list[str], seeds: Sequence[int], num_requests: int | None
+    given: Scenario,
+    model: str,
+    path: Path | None,
+    names: list[str],
+    seeds: Sequence[int],
+    num_requests: int | None,
 ) -> tuple[ProfiledScenario, list[str]]:
-    """The scenario, profile and policies for these options of `drlctl evaluate`.  Raises what `ensure_pair` raises.
+    """The scenario, profile and policies for these options of `drlctl evaluate`.
 
-    A slow model stretches the default episodes to an hour or more in all.  It gets three short ones instead, and fewer policies.
+    Raises what `ensure_pair` raises.
+
+    A slow model stretches the default episodes to an hour or more in all. It gets three short ones
+    instead, and fewer policies.
     """
     note(*describe_unmodelled(list_unmodelled(given)))
     scenario, profile = ensure_pair(given, model, path)
-    if scenario.workload != given.workload and not given.job and given.evaluation == load_scenario("congested").evaluation:
-        short = EvaluationConfig(num_requests=count_live_requests(given, compute_mean_rate_per_s(scenario.workload)), max_repeats=1)
+    if (
+        scenario.workload != given.workload
+        and not given.job
+        and given.evaluation == load_scenario("congested").evaluation
+    ):
+        short = EvaluationConfig(
+            num_requests=count_live_requests(given, compute_mean_rate_per_s(scenario.workload)),
+            max_repeats=1,
+        )
         scenario = replace(scenario, evaluation=short)
         names = names or list(FOR_SLOW_MODELS)
     return ProfiledScenario(override_evaluation(scenario, seeds, num_requests), profile), names
@@ -58,44 +82,70 @@ def evaluate_live(
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names` (default: BY_DEFAULT or BESIDE_A_JOB) and the bundle.
 
-    `reference`: the policy with which the others are compared; by default the bundle's, else the first of `names`, else greedy.
+    `reference`: the policy with which the others are compared; by default the bundle's, else the
+    first of `names`, else greedy.
     Raises what `open_live_matchup`, `create_run` and `compare` raise.
     """
     if profile.of_running_nodes:
-        raise InvalidProfile("the profile is of a site, and new nodes here would have other speeds; add --site or --simulated")
+        raise InvalidProfile(
+            "the profile is of a site, and new nodes here would have other speeds; add --site or"
+            " --simulated"
+        )
+
     evaluated = adapt_for_evaluation(scenario)
     learned = LEARNED if bundle is not None else None
     preferred = [LEARNED, *names, "greedy"]
     names = names or (BESIDE_A_JOB if scenario.job else BY_DEFAULT)
     against = choose_reference([*names, learned] if learned else names, reference, preferred)
     with open_live_matchup(evaluated, profile, names, bundle) as matchup:
-        folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, learned=learned, reference=against, name=name)
+        folder = create_run(
+            root,
+            evaluated,
+            seeds=evaluated.evaluation.seeds,
+            learned=learned,
+            reference=against,
+            name=name,
+        )
         save_profile(profile, folder.profile)
         if bundle is not None:
             copy_learning_curve(bundle, folder)
+
         note(describe_duration(evaluated, len(matchup.policies)))
         return folder, compare(matchup, folder, progress)
 
 
 def describe_duration(scenario: Scenario, num_policies: int) -> str:
-    """How long the live episodes take, each until the deadline of its last request, and how to get tighter intervals."""
+    """How long the live episodes take, each until the deadline of its last request, and how to get
+    tighter intervals.
+    """
     evaluation = scenario.evaluation
-    episode_s = evaluation.num_requests / compute_mean_rate_per_s(scenario.workload) + scenario.workload.deadline_s
+    episode_s = (
+        evaluation.num_requests / compute_mean_rate_per_s(scenario.workload)
+        + scenario.workload.deadline_s
+    )
     duration_s = num_policies * len(evaluation.seeds) * episode_s
     return (
-        f"{num_policies} policies x {len(evaluation.seeds)} seeds x {evaluation.num_requests} requests take about"
-        f" {math.ceil(duration_s / 60)} min; for tighter confidence intervals, give more --seeds and --requests, or use --simulated"
+        f"{num_policies} policies x {len(evaluation.seeds)} seeds x {evaluation.num_requests}"
+        f" requests take about {math.ceil(duration_s / 60)} min; for tighter confidence intervals,"
+        " give more --seeds and --requests, or use --simulated"
     )
 
 
 def count_live_requests(scenario: Scenario, rate_per_s: float) -> int:
     """The number of requests in about LIVE_EPISODE_S, but no more than the scenario's."""
-    return min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S * rate_per_s)))
+    return min(
+        scenario.evaluation.num_requests,
+        max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S * rate_per_s)),
+    )
 
 
-def override_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int | None) -> Scenario:
+def override_evaluation(
+    scenario: Scenario, seeds: Sequence[int], num_requests: int | None
+) -> Scenario:
     """The scenario evaluated on other seeds, or with another number of requests."""
     evaluation = replace(
-        scenario.evaluation, seeds=tuple(seeds) or scenario.evaluation.seeds, num_requests=num_requests or scenario.evaluation.num_requests
+        scenario.evaluation,
+        seeds=tuple(seeds) or scenario.evaluation.seeds,
+        num_requests=num_requests or scenario.evaluation.num_requests,
     )
     return replace(scenario, evaluation=evaluation)

@@ -1,7 +1,9 @@
-"""Set up a live comparison of policies as a `Matchup`: the policies, and the functions that start the nodes and the simulator.
+"""Set up a live comparison of policies as a `Matchup`: the policies, and the functions that start
+the nodes and the simulator.
 
-`drlctl evaluate` and `drlctl demo` call `open_live_matchup`, and pass its result to `compare`, which runs the episodes.
-The other public functions make the parts of a comparison.  simulation.py and on_site.py use them too.
+`drlctl evaluate` and `drlctl demo` call `open_live_matchup`, and pass its result to `compare`,
+which runs the episodes. The other public functions make the parts of a comparison. simulation.py
+and on_site.py use them too.
 """
 
 from __future__ import annotations
@@ -40,24 +42,35 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.workflows.comparison.policies import LEARNED, attach_tau_rules, make_learned_rule, make_tau_rules, strip_tau_rules
+from drlctl.workflows.comparison.policies import (
+    LEARNED,
+    attach_tau_rules,
+    make_learned_rule,
+    make_tau_rules,
+    strip_tau_rules,
+)
 
 CHOICE_SEEDS = range(600_000, 600_064)
-"""Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
+"""Seeds of the episodes in which the best heuristic is found. No evaluation uses them."""
 NUM_SLOW_CHOICE_EPISODES = 8
 """Number of those episodes in which the event-driven simulator finds a heuristic's best server."""
 
 
 @contextlib.contextmanager
-def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None) -> Iterator[Matchup]:
-    """Make the `Matchup` of these policies, which is valid inside the `with` block.  No node starts yet.
+def open_live_matchup(
+    scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None
+) -> Iterator[Matchup]:
+    """Make the `Matchup` of these policies, which is valid inside the `with` block.
 
-    `scenario` comes from `adapt_for_evaluation`; `names` are policies (policies.py), to which the bundle is added.
-    Each heuristic chooses among all valid decisions or those of the action set, as it is defined.
-    The devices' fallback is the queue price on the action set.
-    With a bundle, the nodes are a site that has released it, and the device decides.
-    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
-    table.  A bundle that was trained for another scenario is reported.
+    No node starts yet.
+
+    `scenario` comes from `adapt_for_evaluation`; `names` are policies (policies.py), to which the
+    bundle is added. Each heuristic chooses among all valid decisions or those of the action set, as
+    it is defined. The devices' fallback is the queue price on the action set. With a bundle, the
+    nodes are a site that has released it, and the device decides.
+    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here,
+    InvalidProfile for a model that is only a table. A bundle that was trained for another scenario
+    is reported.
     """
     profile.check_runs_live()
     names = [*names, *([LEARNED] if bundle_path is not None and LEARNED not in names else [])]
@@ -67,8 +80,11 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
     if bundle is not None:
         bundle.check_built(load_manifest(ensure_model(scenario.model)))
         bundle.check_decides(all_decisions)
-        other_hardware = bundle.manifest.provenance.hardware.list_differences(derive_hardware(scenario, profile))
+        other_hardware = bundle.manifest.provenance.hardware.list_differences(
+            derive_hardware(scenario, profile)
+        )
         note(*bundle.compare_origin(scenario.name, all_decisions), *other_hardware)
+
     learned_tau = make_learned_rule(bundle, scenario) if bundle is not None else None
     action_set = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, action_set)
@@ -77,25 +93,39 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         best = _find_best_heuristic(scenario, profile, simulated, fallback)
     else:
         best = None
-    # A name may have a rule for tau after a comma.  Drop the names whose heuristic `make_policies` has left out.
+
+    # A name may have a rule for tau after a comma. Drop the names whose heuristic `make_policies`
+    # has left out.
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
     tau_rules = make_tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
         cost_model_file = stack.enter_context(stage_cost_model(action_set))
-        # The simulator and the live nodes get the same policies, except that a live device runs the bundle itself.
+        # The simulator and the live nodes get the same policies, except that a live device runs the
+        # bundle itself.
         live: dict[str, Policy | OnDevice] = dict(simulated)
-        make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model_file))
+        make_system = partial(
+            launch_live,
+            scenario,
+            profile=profile,
+            split=SPLIT,
+            entry=NODE_ENTRY,
+            cost_model=str(cost_model_file),
+        )
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
             live[LEARNED] = OnDevice(name=LEARNED)
             make_system = partial(launch_live_site, scenario, bundle, profile, SPLIT)
+
         in_process = attach_tau_rules(names, simulated, tau_rules, learned_tau)
         needing_observations = {
-            name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None
+            name: policy
+            for name, policy in in_process.items()
+            if isinstance(policy, WithTau) and policy.rule is not None
         }
         yield Matchup(
             scenario=scenario,
-            # A device shows no observations to a rule for tau.  So a policy with such a rule decides in this process.
+            # A device shows no observations to a rule for tau. So a policy with such a rule decides
+            # in this process.
             policies=attach_tau_rules(names, live, tau_rules, learned_tau) | needing_observations,
             rules=build_owner_rules(scenario, profile),
             make_system=make_system,
@@ -107,29 +137,47 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         )
 
 
-def _find_best_heuristic(scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy) -> str | None:
-    """The heuristic that costs least in simulated episodes, so that the choice does not depend on the results of the evaluation.
+def _find_best_heuristic(
+    scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy
+) -> str | None:
+    """The heuristic that costs least in simulated episodes, so that the choice does not depend on
+    the results of the evaluation.
 
     None unless the compiled simulator can run all of them.
     """
     if choose_simulator(scenario, heuristics.values()) != "compiled":
         return None
-    results = simulate(scenario, profile, {name: [policy] for name, policy in heuristics.items()}, CHOICE_SEEDS, fallback).results
+    results = simulate(
+        scenario,
+        profile,
+        {name: [policy] for name, policy in heuristics.items()},
+        CHOICE_SEEDS,
+        fallback,
+    ).results
     return min(results, key=lambda name: results[name].get_known("cost").mean(), default=None)
 
 
 def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[str]) -> set[str]:
     """The built-in and the user's own heuristics in `names`, without their rules for tau.
 
-    `others`: further valid names, such as `learned`, which the result leaves out.  Raises InvalidInput for an unknown name.
+    `others`: further valid names, such as `learned`, which the result leaves out. Raises
+    InvalidInput for an unknown name.
     """
-    return strip_tau_rules(names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]) - {*others}
+    return strip_tau_rules(
+        names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]
+    ) - {*others}
 
 
 def make_policies(
-    names: set[str], scenario: Scenario, profile: Profile, all_decisions: CostModel, action_set: CostModel
+    names: set[str],
+    scenario: Scenario,
+    profile: Profile,
+    all_decisions: CostModel,
+    action_set: CostModel,
 ) -> dict[str, Policy]:
-    """Heuristics by name, without those that the scenario's limit for what may leave the device forbids."""
+    """Heuristics by name, without those that the scenario's limit for what may leave the device
+    forbids.
+    """
     factories = {**HEURISTICS, **import_policies(names)}
     policies: dict[str, Policy] = {}
     for name in sorted(names):
@@ -143,19 +191,32 @@ def make_policies(
         except InvalidDecision:
             if scenario.workload.max_similarity >= 1:
                 raise
-            note(f"{name} does not take part, because its decisions exceed workload.max_similarity, {scenario.workload.max_similarity:g}")
+            note(
+                f"{name} does not take part, because its decisions exceed workload.max_similarity,"
+                f" {scenario.workload.max_similarity:g}"
+            )
     return policies
 
 
-def _give_best_server(name: str, scenario: Scenario, profile: Profile, all_decisions: CostModel) -> Policy:
-    """A heuristic of ONE_SERVER with the edge or the cloud, whichever costs less in other episodes than those of the evaluation."""
+def _give_best_server(
+    name: str, scenario: Scenario, profile: Profile, all_decisions: CostModel
+) -> Policy:
+    """A heuristic of ONE_SERVER with the edge or the cloud, whichever costs less in other episodes
+    than those of the evaluation.
+    """
     with_edge = ONE_SERVER[name](all_decisions, "edge")
-    if not profile.has_cloud or not any(_skips_edge(decision, all_decisions) for decision in all_decisions.decisions):
+    if not profile.has_cloud or not any(
+        _skips_edge(decision, all_decisions) for decision in all_decisions.decisions
+    ):
         return with_edge
 
     with_cloud: Any = ONE_SERVER[name](all_decisions, "cloud")
     with_cloud.name = f"{name} cloud"  # a site's device makes the policy from this name
-    num_episodes = len(CHOICE_SEEDS) if choose_simulator(scenario, [with_edge]) == "compiled" else NUM_SLOW_CHOICE_EPISODES
+    num_episodes = (
+        len(CHOICE_SEEDS)
+        if choose_simulator(scenario, [with_edge]) == "compiled"
+        else NUM_SLOW_CHOICE_EPISODES
+    )
     seeds = CHOICE_SEEDS[: scenario.scale_episodes(num_episodes)]
     policies = {"edge": [with_edge], "cloud": [with_cloud]}
     results = simulate(scenario, profile, policies, seeds, QueuePrice(all_decisions)).results
@@ -167,24 +228,34 @@ def _give_best_server(name: str, scenario: Scenario, profile: Profile, all_decis
 
 def _skips_edge(decision: Decision, cost_model: CostModel) -> bool:
     """Whether the device offloads an fp32 decision straight to the cloud."""
-    return is_plain(decision) and decision.cuts[0] == decision.cuts[1] < cost_model.exit_ends[decision.exit]
+    return (
+        is_plain(decision)
+        and decision.cuts[0] == decision.cuts[1] < cost_model.exit_ends[decision.exit]
+    )
 
 
 def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
-    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's action set."""
+    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or
+    else the scenario's action set.
+    """
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
         raise InvalidDecision(
-            f"a bundle has decisions that the scenario does not allow, such as {min(each.label() for each in others)}; give the settings"
-            " of its training, such as those of [lossy]"
+            "a bundle has decisions that the scenario does not allow, such as"
+            f" {min(each.label() for each in others)}; give the settings of its training, such as"
+            " those of [lossy]"
         )
     if len(trained) == 1:
         return all_decisions.restrict(trained.pop())
     return build_action_set(all_decisions)
 
 
-def make_record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:
-    """The sources of two fields in records: latency predicted by the cost model of all decisions, and replays in the simulator."""
+def make_record_sources(
+    scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None
+) -> RecordSources:
+    """The sources of two fields in records: latency predicted by the cost model of all decisions,
+    and replays in the simulator.
+    """
     directory = directory or ensure_model(scenario.model)
     return RecordSources(
         exit_ends=load_manifest(directory).exit_ends,

@@ -1,10 +1,13 @@
-"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics, in the simulator and on the site's machines.
+"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics, in the
+simulator and on the site's machines.
 
-The command first fits the site's scenario, a scenario and a profile, to its recorded requests (training/measured_site.py).  Then:
+The command first fits the site's scenario, a scenario and a profile, to its recorded requests
+(training/measured_site.py). Then:
 
 1. `plan_comparison` chooses the policies, and fits the bundle to the site.
-2. `simulate_site` compares all of them in that scenario.  With --simulated, no live step follows.
-3. `evaluate_site` calls `simulate_site`, and then runs some of the policies on the site's devices, among them the best heuristic.
+2. `simulate_site` compares all of them in that scenario. With --simulated, no live step follows.
+3. `evaluate_site` calls `simulate_site`, and then runs some of the policies on the site's devices,
+   among them the best heuristic.
 """
 
 from __future__ import annotations
@@ -39,8 +42,16 @@ from drlctl.runtime.storage.files import write_json
 from drlctl.site.devices import SiteDevice
 from drlctl.workflows.comparison.evaluation import count_live_requests, override_evaluation
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
-from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_simulated_names
-from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, make_part_policies
+from drlctl.workflows.comparison.policies import (
+    LEARNED,
+    choose_reference,
+    get_default_simulated_names,
+)
+from drlctl.workflows.comparison.simulation import (
+    SimulatedPart,
+    evaluate_simulated,
+    make_part_policies,
+)
 from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
 
@@ -48,11 +59,13 @@ MOST_SIMULATED_REQUESTS = 1000
 
 
 class SiteComparison(NamedTuple):
-    """The policies that are compared for a site.  `plan_comparison` makes it."""
+    """The policies that are compared for a site. `plan_comparison` makes it."""
 
     site: MeasuredSite
     bundle: Path
-    """Folder of the bundle, after `MeasuredSite.fit_bundle` has fitted it to the site's limits and speeds."""
+    """Folder of the bundle, after `MeasuredSite.fit_bundle` has fitted it to the site's limits and
+    speeds.
+    """
     names: list[str]
     """All policies, for the simulator."""
     live_names: list[str]
@@ -62,7 +75,10 @@ class SiteComparison(NamedTuple):
 
 
 def choose_seeds(site: MeasuredSite) -> Sequence[int]:
-    """The seeds of the site's configuration.  By default there are enough to tell a clear gain, because its episodes are short."""
+    """The seeds of the site's configuration.
+
+    By default there are enough to tell a clear gain, because its episodes are short.
+    """
     seeds = site.pair.scenario.evaluation.seeds
     if seeds != EvaluationConfig().seeds:
         return seeds
@@ -70,28 +86,47 @@ def choose_seeds(site: MeasuredSite) -> Sequence[int]:
 
 
 def count_requests(site: MeasuredSite) -> int:
-    """The length of a simulated episode.  By default it covers the records twice, since empty queues at its start hide an overload."""
+    """The length of a simulated episode.
+
+    By default it covers the records twice, since empty queues at its start hide an overload.
+    """
     num_requests = site.pair.scenario.evaluation.num_requests
     if num_requests != EvaluationConfig().num_requests:
         return num_requests
     return min(MOST_SIMULATED_REQUESTS, max(num_requests, 2 * len(site.devices[0].requests)))
 
 
-def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None) -> SiteComparison:
-    """Plan to compare the released policy, or a bundle, with the single-tier policies, and with `names` or else all fast heuristics.
+def plan_comparison(
+    site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None
+) -> SiteComparison:
+    """Plan to compare the released policy, or a bundle, with the single-tier policies, and with
+    `names` or else all fast heuristics.
 
     Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
     """
     scenario, profile = site.pair
     absent = set() if profile.has_cloud else {"cloud-only"}
     if absent.intersection(names):
-        raise InvalidInput("the policy cloud-only needs a cloud, and the site reaches none; leave it out")
-    subject = LEARNED  # the policy to be judged: the bundle's network, or the named policy that the site runs in its place
+        raise InvalidInput(
+            "the policy cloud-only needs a cloud, and the site reaches none; leave it out"
+        )
+
+    # The policy to be judged: the bundle's network, or the named policy that the site runs in its
+    # place.
+    subject = LEARNED
     if bundle is None and site.policy.policy_spec:
         subject = _find_policy_spec(site.policy.policy_spec, names)
-        site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
+        site = site._replace(
+            notices=[
+                *site.notices,
+                f"the site runs {subject}; {LEARNED} is the network that it replaces",
+            ]
+        )
     elif bundle is None and not site.policy.bundle.manifest.provenance.timesteps:
-        site = site._replace(notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"])
+        site = site._replace(
+            notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"]
+        )
+
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
     all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
     find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
@@ -99,14 +134,19 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
-        site = site._replace(pair=ProfiledScenario(add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile))
+        site = site._replace(
+            pair=ProfiledScenario(
+                add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile
+            )
+        )
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
 
 
 def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
     """The name or file on this host of the rule, class or agent that a release calls `policy_spec`.
 
-    A release has only the name and the hash of a file.  So the file must be among `names`, or in the current folder.
+    A release has only the name and the hash of a file. So the file must be among `names`, or in the
+    current folder.
     """
     if policy_spec in ONE_SERVER:
         return f"{policy_spec} edge"  # by its name alone, a comparison would choose the server
@@ -115,13 +155,25 @@ def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
     for target in [*names, name] if is_here else names:
         if identify_code(target) == policy_spec:
             return target
-    raise InvalidInput(f"the site runs {policy_spec}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
+
+    raise InvalidInput(
+        f"the site runs {policy_spec}, and the simulator needs that same file; give it as --policy"
+        f" FOLDER/{name}"
+    )
 
 
 def simulate_site(
-    plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress
+    plan: SiteComparison,
+    num_episodes: int,
+    root: Path,
+    name: str | None,
+    ray: str,
+    progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies in the site's scenario, which is kept in the new run folder.  Arguments and errors as for `evaluate_simulated`."""
+    """Compare the policies in the site's scenario, which is kept in the new run folder.
+
+    Arguments and errors as for `evaluate_simulated`.
+    """
     scenario, profile = plan.site.pair
     folder, summary = evaluate_simulated(
         scenario,
@@ -141,35 +193,75 @@ def simulate_site(
 
 
 def evaluate_site(
-    plan: SiteComparison, num_episodes: int, root: Path, name: str | None, ray: str, progress: Progress, num_requests: int | None
+    plan: SiteComparison,
+    num_episodes: int,
+    root: Path,
+    name: str | None,
+    ray: str,
+    progress: Progress,
+    num_requests: int | None,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies on the site's machines, after `simulate_site` has done so in the subfolder scenario/ of the new run.
+    """Compare the policies on the site's machines, after `simulate_site` has done so in the
+    subfolder scenario/ of the new run.
 
-    `num_requests`: of each device in a live episode; None: those of about LIVE_EPISODE_S.  Raises what `compare` raises.
+    `num_requests`: of each device in a live episode; None: those of about LIVE_EPISODE_S. Raises
+    what `compare` raises.
     """
     site = plan.site
     live = _make_live_scenario(site, num_requests)
     scenario, profile = live
-    reference = choose_reference(plan.names, plan.reference, ())  # raises for CLAIRVOYANT, which cannot run live
-    # `learned` is the policy to be judged.  If the site runs a named policy, that is by default the reference.
+    # Raises for CLAIRVOYANT, which cannot run live.
+    reference = choose_reference(plan.names, plan.reference, ())
+    # `learned` is the policy to be judged. If the site runs a named policy, that is by default the
+    # reference.
     learned = LEARNED if LEARNED in plan.live_names else reference
     folder = create_run(
-        root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
+        root,
+        scenario,
+        seeds=scenario.evaluation.seeds,
+        learned=learned,
+        reference=reference,
+        name=name,
+        nodes=site.notices,
     )
     keep_scenario(live, folder.path)
-    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.profiled.name, ray, scale_progress(progress, 0.0, 0.5))
+    _, simulated = simulate_site(
+        plan,
+        num_episodes,
+        folder.path,
+        folder.profiled.name,
+        ray,
+        scale_progress(progress, 0.0, 0.5),
+    )
     # A summary has the cheapest policy first.
-    best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
+    best = next(
+        (name for name in select_heuristics(simulated.policies, LEARNED) if name != learned),
+        learned,
+    )
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))
     cost_model = build_cost_model(profile, scenario)
-    # A SimulatedPart is a piece of work for the simulator.  This one only serves to make the policies, so it has no episodes.
-    part = SimulatedPart(scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0))
-    policies = {name: policy for name, (policy,) in make_part_policies(part, cost_model).items() if name in names}
+    # A SimulatedPart is a piece of work for the simulator. This one only serves to make the
+    # policies, so it has no episodes.
+    part = SimulatedPart(
+        scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0)
+    )
+    policies = {
+        name: policy
+        for name, (policy,) in make_part_policies(part, cost_model).items()
+        if name in names
+    }
 
     def connect() -> SiteDevice:
         first, *others = (
-            SiteDevice(site.folder, device.name, live, site.model_dir, bundle.manifest.cost_model.decisions, index=index)
+            SiteDevice(
+                site.folder,
+                device.name,
+                live,
+                site.model_dir,
+                bundle.manifest.cost_model.decisions,
+                index=index,
+            )
             for index, device in enumerate(site.devices)
         )
         first.other_devices = others
@@ -188,7 +280,9 @@ def evaluate_site(
     )
     began_at_s = time.time()
     compare(matchup, folder, scale_progress(progress, 0.5, 1.0))
-    num_of_applications = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
+    num_of_applications = sum(
+        request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests
+    )
     notice = f"the live inputs were the model's examples, of {profile.input_bytes / 1e3:,.1f} kB"
     notice += f"; applications sent {num_of_applications} requests meanwhile"
     write_json(folder.info, replace(folder.load_info(), nodes=(*site.notices, notice)))
@@ -196,13 +290,21 @@ def evaluate_site(
 
 
 def _make_live_scenario(site: MeasuredSite, num_requests: int | None) -> ProfiledScenario:
-    """The scenario of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
+    """The scenario of live episodes, which are shorter, and have the model's examples in place of
+    the applications' inputs.
+    """
     scenario = site.pair.scenario
     if scenario.workload.arrivals:
         rate_per_s = 1 / max(device.gaps_s.mean() for device in site.devices)
     else:
         rate_per_s = scenario.workload.rate_per_s
-    # Busy processors take time from the site's services, so they are kept awake only if the scenario asks for it.
+
+    # Busy processors take time from the site's services, so they are kept awake only if the
+    # scenario asks for it.
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))
-    scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or count_live_requests(scenario, rate_per_s))
+    scenario = override_evaluation(
+        replace(scenario, evaluation=evaluation),
+        (),
+        num_requests or count_live_requests(scenario, rate_per_s),
+    )
     return ProfiledScenario(adapt_for_evaluation(scenario), site.live_profile)

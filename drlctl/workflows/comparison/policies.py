@@ -1,11 +1,14 @@
-"""The policies of an evaluation by name.  Beside a training job a name can have a rule for tau, the local steps per round.
+"""The policies of an evaluation by name.
+
+Beside a training job a name can have a rule for tau, the local steps per round.
 
 greedy                  decides the requests; the job keeps its first tau
 greedy, tau 5           the same, with 5 local steps per round
 greedy, best fixed tau  the same, with the best of the job's taus
 greedy, adaptive tau    the same, with adaptive tau (Wang et al., JSAC 2019)
 greedy, decreasing tau  the same, with AdaComm (Wang and Joshi, MLSys 2019)
-greedy, threshold tau   the same, with a tau for each side of a threshold on the link and one on the load
+greedy, threshold tau   the same, with a tau for each side of a threshold on the link and one on the
+                        load
 greedy, round-time tau  the same, with a tau that grows with the time of a round
 learned                 decides requests and tau
 learned, tau 5          decides requests only; the difference to `learned` is the value of its taus
@@ -38,22 +41,39 @@ from drlctl.runtime.storage.files import write_atomically
 LEARNED = "learned"
 """Name of the bundle's policy."""
 BESIDE_A_JOB = tuple(f"queue-price, {rule}" for rule in TUNED_TAUS)
-"""The policies of a comparison beside a training job.  The first is the usual reference."""
-BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neurosurgeon", "queue-price-tuned", "random")
-"""The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
+"""The policies of a comparison beside a training job. The first is the usual reference."""
+BY_DEFAULT = (
+    "cloud-only",
+    "device-only",
+    "edge-only",
+    "edgent",
+    "greedy",
+    "neurosurgeon",
+    "queue-price-tuned",
+    "random",
+)
+"""The policies of a live comparison, which takes most of a minute for each.
+
+All others can be named.
+"""
 FOR_SLOW_MODELS = ("queue-price-tuned", "device-only", "edge-only")
-"""The policies of a short live comparison.  Without a bundle, the first is the reference."""
+"""The policies of a short live comparison. Without a bundle, the first is the reference."""
 
 
 def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
-    """The policies that are simulated by default: all that are fast, or beside a training job those of a live comparison."""
+    """The policies that are simulated by default: all that are fast, or beside a training job those
+    of a live comparison.
+    """
     if scenario.job is not None:
         return BESIDE_A_JOB
     return tuple(sorted({*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}))
 
 
-def choose_reference(taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]) -> str:
-    """The policy with which the others are compared: `chosen`, else the first of `preferred` that takes part, else the first of all.
+def choose_reference(
+    taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]
+) -> str:
+    """The policy with which the others are compared: `chosen`, else the first of `preferred` that
+    takes part, else the first of all.
 
     Raises InvalidInput if `chosen` does not take part.
     """
@@ -64,8 +84,12 @@ def choose_reference(taking_part: Sequence[str], chosen: str | None, preferred: 
     return chosen
 
 
-def make_tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -> dict[str, TauControl]:
-    """Name -> rule for tau: the fixed ones, and those in the policies' `names` that need tuning, whose constants it prints."""
+def make_tau_rules(
+    names: Sequence[str], scenario: Scenario, profile: Profile
+) -> dict[str, TauControl]:
+    """Name -> rule for tau: the fixed ones, and those in the policies' `names` that need tuning,
+    whose constants it prints.
+    """
     rules = _make_fixed_taus(scenario)
     wanted = {name.partition(", ")[2] for name in names}
     if wanted & TUNED_TAUS.keys():
@@ -77,11 +101,17 @@ def make_tau_rules(names: Sequence[str], scenario: Scenario, profile: Profile) -
 
 
 def _make_fixed_taus(scenario: Scenario) -> dict[str, TauControl]:
-    return {f"tau {tau}": TauControl(make_fixed_tau(scenario.fit, tau)) for tau in (scenario.job.taus if scenario.job is not None else ())}
+    return {
+        f"tau {tau}": TauControl(make_fixed_tau(scenario.fit, tau))
+        for tau in (scenario.job.taus if scenario.job is not None else ())
+    }
 
 
 def strip_tau_rules(names: Sequence[str], scenario: Scenario, known: Sequence[str]) -> set[str]:
-    """The policies in `names`, without their rules for tau.  Raises InvalidInput for an unknown policy or rule."""
+    """The policies in `names`, without their rules for tau.
+
+    Raises InvalidInput for an unknown policy or rule.
+    """
     rules = [*_make_fixed_taus(scenario), *TUNED_TAUS] if scenario.job is not None else []
     for name in names:
         policy, _, rule = name.partition(", ")
@@ -95,22 +125,27 @@ def strip_tau_rules(names: Sequence[str], scenario: Scenario, known: Sequence[st
 
 
 def read_bundled_model(path: Path | None) -> str:
-    """The model that the bundle decides for; empty without a bundle.  Raises InvalidBundle."""
+    """The model that the bundle decides for; empty without a bundle. Raises InvalidBundle."""
     if path is None:
         return ""
     return load_bundle(path).manifest.cost_model.model
 
 
 def copy_learning_curve(bundle: Path, folder: RunFolder) -> None:
-    """If the bundle is still in the folder of its training, copy its curve into a run, for the report.  Raises OSError."""
+    """If the bundle is still in the folder of its training, copy its curve into a run, for the
+    report.
+
+    Raises OSError.
+    """
     curve = bundle.parent / CURVE_NAME
     if bundle.name == BUNDLE_NAME and curve.exists():
         write_atomically(folder.training / CURVE_NAME, curve.read_bytes())
 
 
 def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
-    """The rule for tau beside this bundle, which decides tau and begins with that of its training; None if it decides no tau.
+    """The rule for tau beside this bundle, which decides tau and begins with that of its training.
 
+    The result is None if it decides no tau.
     Raises InvalidBundle if its model or its taus are not those of the scenario.
     """
     bundle.check_model(scenario)
@@ -122,16 +157,23 @@ def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:
 
 
 def attach_tau_rules(
-    names: Sequence[str], deciders: Mapping[str, Policy | OnDevice], rules: Mapping[str, TauControl], learned: TauSpec | None = None
+    names: Sequence[str],
+    deciders: Mapping[str, Policy | OnDevice],
+    rules: Mapping[str, TauControl],
+    learned: TauSpec | None = None,
 ) -> dict[str, EvaluatedPolicy]:
     """The policies of these names, after `strip_tau_rules` has checked them.
 
-    `rules`: the result of `make_tau_rules`.  `learned`: the result of `make_learned_rule`.
+    `rules`: the result of `make_tau_rules`. `learned`: the result of `make_learned_rule`.
     """
     known = {**rules, LEARNED: TauControl(learned)} if learned is not None else rules
     policies = dict[str, EvaluatedPolicy]()
     for name in names:
         policy, _, rule = name.partition(", ")
         tau = known.get(rule or policy)  # without a rule in its name, only LEARNED can have one
-        policies[name] = WithTau(name=name, policy=deciders[policy], tau=tau.spec, rule=tau.rule) if tau is not None else deciders[policy]
+        policies[name] = (
+            WithTau(name=name, policy=deciders[policy], tau=tau.spec, rule=tau.rule)
+            if tau is not None
+            else deciders[policy]
+        )
     return policies

@@ -1,11 +1,14 @@
-"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of simulated episodes.
+"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of simulated
+episodes.
 
-`evaluate_simulated` describes the whole comparison as one `SimulatedPart`, which has names and bundles in place of policies, so that
-another process can run it.  For a Ray cluster, the episodes are divided into several parts.  `simulate_parts` runs the parts and joins
-their results.  The summary, with a check of the goals if there are any, goes into a new run folder.
+`evaluate_simulated` describes the whole comparison as one `SimulatedPart`, which has names and
+bundles in place of policies, so that another process can run it. For a Ray cluster, the episodes
+are divided into several parts. `simulate_parts` runs the parts and joins their results. The
+summary, with a check of the goals if there are any, goes into a new run folder.
 
-A policy's name may end with a comma and the rule that sets the training job's tau, as in `learned, tau 5`.  The part before the comma
-names the policy that decides the requests.  LEARNED stands there for the given bundles.
+A policy's name may end with a comma and the rule that sets the training job's tau, as in
+`learned, tau 5`. The part before the comma names the policy that decides the requests. LEARNED
+stands there for the given bundles.
 """
 
 from __future__ import annotations
@@ -34,7 +37,12 @@ from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
 from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.goals import check_goals
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
+from drlctl.experiments.studies.policies.simulated import (
+    FIRST_SEED,
+    Clairvoyant,
+    Simulated,
+    simulate,
+)
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.studies.policies.traces import collect_traces
@@ -93,16 +101,22 @@ def evaluate_simulated(
     nodes: Sequence[str] = (),
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `get_default_simulated_names`), `own` ones and the bundles, in a new run folder.
+    """Compare the policies `names` (default: `get_default_simulated_names`), `own` ones and the
+    bundles, in a new run folder.
 
-    Bundles that differ only in their training seed are one policy.  `reference`: the policy with which the others are compared; by
-    default the first of REFERENCES that takes part.  `ray`: address of a cluster that simulates, as for `spread`.  `nodes`: as in RunInfo.
-    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidConfig for CLAIRVOYANT in a
-    scenario that has no bound, and what `create_run` raises.
+    Bundles that differ only in their training seed are one policy. `reference`: the policy with
+    which the others are compared; by default the first of REFERENCES that takes part. `ray`:
+    address of a cluster that simulates, as for `spread`. `nodes`: as in RunInfo.
+    Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here,
+    InvalidConfig for CLAIRVOYANT in a scenario that has no bound, and what `create_run` raises.
     """
     evaluated = adapt_for_evaluation(scenario)
-    has_cloud = profile.has_cloud and profile.variants[profile.full_variant].can_run((0, 0), profile.num_stages)
-    by_default = [name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud]
+    has_cloud = profile.has_cloud and profile.variants[profile.full_variant].can_run(
+        (0, 0), profile.num_stages
+    )
+    by_default = [
+        name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud
+    ]
     names = tuple(dict.fromkeys([*(names or by_default), *own]))
     whole = SimulatedPart(
         scenario=evaluated,
@@ -115,18 +129,39 @@ def evaluate_simulated(
     check_bundles(whole)
     _find_heuristics(whole)  # refuses unknown names before there is a folder
     against = choose_reference(
-        [*(name for name in whole.names if name.partition(", ")[0] != LEARNED), *_name_bundles(whole)], reference, REFERENCES
+        [
+            *(name for name in whole.names if name.partition(", ")[0] != LEARNED),
+            *_name_bundles(whole),
+        ],
+        reference,
+        REFERENCES,
     )
     learned = LEARNED if bundles else None
-    folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name, nodes=nodes)
+    folder = create_run(
+        root,
+        evaluated,
+        seeds=whole.seeds,
+        learned=learned,
+        reference=against,
+        name=name,
+        nodes=nodes,
+    )
     save_profile(profile, folder.profile)
     if len(bundles) == 1:
         copy_learning_curve(bundles[0], folder)
-    simulator, results = simulate_parts(_split_episodes(whole) if ray else [whole], ray=ray, progress=progress)
+
+    simulator, results = simulate_parts(
+        _split_episodes(whole) if ray else [whole], ray=ray, progress=progress
+    )
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
     if scenario.goals.has_prices:
-        make_policy = partial(_make_released_policy, next(iter(whole.bundles.values()), None), profile)
-        summary = replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
+        make_policy = partial(
+            _make_released_policy, next(iter(whole.bundles.values()), None), profile
+        )
+        summary = replace(
+            summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress))
+        )
+
     write_json(folder.summary, summary)
     write_json(folder.traces, collect_traces(results))
     write_episodes(folder.episodes, results, _list_training_seeds(whole))
@@ -134,7 +169,10 @@ def evaluate_simulated(
 
 
 def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
-    """Name in the results -> its training seeds.  Those of the caller's own policies are numbered from 0."""
+    """Name in the results -> its training seeds.
+
+    Those of the caller's own policies are numbered from 0.
+    """
     seeds: dict[str, Sequence[int]] = {}
     for name in whole.names:
         if trainings := whole.own.get(name.partition(", ")[0]):
@@ -144,11 +182,17 @@ def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
     return seeds
 
 
-def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Scenario) -> BundlePolicy:
-    """The bundle, or else the pretrained policy, as it decides after a release with the scenario's goals."""
+def _make_released_policy(
+    bundle: Bundle | None, profile: Profile, scenario: Scenario
+) -> BundlePolicy:
+    """The bundle, or else the pretrained policy, as it decides after a release with the scenario's
+    goals.
+    """
     action_set = build_action_set_costs(scenario, profile)
     bundle = bundle or make_pretrained_policy(action_set).bundle
-    return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, action_set)))
+    return BundlePolicy(
+        bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, action_set))
+    )
 
 
 def simulate_parts(parts: Sequence[SimulatedPart], *, ray: str, progress: Progress) -> Simulated:
@@ -159,14 +203,27 @@ def simulate_parts(parts: Sequence[SimulatedPart], *, ray: str, progress: Progre
 
     def simulate_all(chosen: Sequence[SimulatedPart]) -> dict[range, Simulated]:
         named = [Part(f"episodes from {one.seeds[0]}" if ray else "", one) for one in chosen]
-        return {part.argument.seeds: found for part, found in spread(_simulate_spread, named, ray=ray, progress=progress)}
+        return {
+            part.argument.seeds: found
+            for part, found in spread(_simulate_spread, named, ray=ray, progress=progress)
+        }
 
     by_seeds = simulate_all(parts)
-    again = [replace(one, event_driven=True) for one in parts if by_seeds[one.seeds].simulator == "compiled"]
+    again = [
+        replace(one, event_driven=True)
+        for one in parts
+        if by_seeds[one.seeds].simulator == "compiled"
+    ]
     if 0 < len(again) < len(parts):
         by_seeds |= simulate_all(again)
     simulator, names = by_seeds[parts[0].seeds]
-    return Simulated(simulator, {name: join_episodes([by_seeds[one.seeds].results[name] for one in parts]) for name in names})
+    return Simulated(
+        simulator,
+        {
+            name: join_episodes([by_seeds[one.seeds].results[name] for one in parts])
+            for name in names
+        },
+    )
 
 
 def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> Simulated:
@@ -175,7 +232,15 @@ def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> 
     decisions = build_cost_model(part.profile, part.scenario)
     policies = make_part_policies(part, decisions)
     fallback = QueuePrice(decisions)
-    return simulate(part.scenario, part.profile, policies, part.seeds, fallback, event_driven=part.event_driven, progress=progress)
+    return simulate(
+        part.scenario,
+        part.profile,
+        policies,
+        part.seeds,
+        fallback,
+        event_driven=part.event_driven,
+        progress=progress,
+    )
 
 
 def _simulate_spread(part: Part, progress: Progress) -> Simulated:
@@ -184,11 +249,15 @@ def _simulate_spread(part: Part, progress: Progress) -> Simulated:
 
 def _split_episodes(whole: SimulatedPart) -> list[SimulatedPart]:
     starts = range(0, len(whole.seeds), EPISODES_PER_PART)
-    return [replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
+    return [
+        replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts
+    ]
 
 
 def check_bundles(whole: SimulatedPart) -> None:
-    """Raise InvalidBundle for a bundle that cannot decide here, and report one that was trained for another scenario."""
+    """Raise InvalidBundle for a bundle that cannot decide here, and report one that was trained for
+    another scenario.
+    """
     decisions = build_cost_model(whole.profile, whole.scenario)
     for path, bundle in whole.bundles.items():
         bundle.check_version(whole.profile.model_version)
@@ -198,27 +267,43 @@ def check_bundles(whole: SimulatedPart) -> None:
 
 
 def _find_heuristics(part: SimulatedPart) -> set[str]:
-    """The heuristics that the names need.  Raises InvalidInput for an unknown name."""
-    return find_heuristics(part.names, part.scenario, [CLAIRVOYANT, *part.own, *([LEARNED] if part.bundles else [])])
+    """The heuristics that the names need. Raises InvalidInput for an unknown name."""
+    return find_heuristics(
+        part.names, part.scenario, [CLAIRVOYANT, *part.own, *([LEARNED] if part.bundles else [])]
+    )
 
 
 def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
-    """Name in the results -> (the name as the user gave it, such as `learned, tau 5`; the bundle of each training seed).
+    """Name in the results -> (the name as the user gave it, such as `learned, tau 5`; the bundle of
+    each training seed).
 
-    The two names differ if there are several groups of bundles.  A group's first path then replaces `learned` in the results.
+    The two names differ if there are several groups of bundles. A group's first path then replaces
+    `learned` in the results.
     """
     names = [name for name in part.names if name.partition(", ")[0] == LEARNED] or [LEARNED]
     groups = _group_bundles(part.bundles)
-    return {name.replace(LEARNED, label, 1): (name, trainings) for label, trainings in groups.items() for name in names}
+    return {
+        name.replace(LEARNED, label, 1): (name, trainings)
+        for label, trainings in groups.items()
+        for name in names
+    }
 
 
-def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
+def make_part_policies(
+    part: SimulatedPart, decisions: CostModel
+) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
     action_set = choose_candidates(decisions, list(part.bundles.values()))
-    made: dict[str, Sequence[Policy]] = {name: make_trainings(name, targets, decisions, action_set) for name, targets in part.own.items()}
+    made: dict[str, Sequence[Policy]] = {
+        name: make_trainings(name, targets, decisions, action_set)
+        for name, targets in part.own.items()
+    }
     made |= {
-        name: [policy] for name, policy in make_policies(_find_heuristics(part), scenario, part.profile, decisions, action_set).items()
+        name: [policy]
+        for name, policy in make_policies(
+            _find_heuristics(part), scenario, part.profile, decisions, action_set
+        ).items()
     }
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, action_set.decisions, part.seeds)]
@@ -228,30 +313,45 @@ def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, l
     for name in part.names:
         decider = name.partition(", ")[0]
         if decider in made:
-            policies[name] = [attach_tau_rules([name], {decider: policy}, rules)[name] for policy in made[decider]]
+            policies[name] = [
+                attach_tau_rules([name], {decider: policy}, rules)[name] for policy in made[decider]
+            ]
     for label, (name, trainings) in _name_bundles(part).items():
         policies[label] = [
-            attach_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, rules, make_learned_rule(bundle, scenario))[name]
+            attach_tau_rules(
+                [name], {LEARNED: BundlePolicy(bundle)}, rules, make_learned_rule(bundle, scenario)
+            )[name]
             for bundle in trainings
         ]
     return policies
 
 
 def _group_bundles(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
-    """Group the bundles that differ only in their training seed.  A single group is named `learned`, several by their first paths.
+    """Group the bundles that differ only in their training seed.
 
-    A bundle that does not record its settings stays alone.  Raises InvalidInput if a group has a seed twice.
+    A single group is named `learned`, several by their first paths.
+
+    A bundle that does not record its settings stays alone. Raises InvalidInput if a group has a
+    seed twice.
     """
     groups: dict[bytes | str, dict[int, str]] = {}
     for path, bundle in bundles.items():
         manifest = bundle.manifest
         origin = replace(manifest.provenance, seed=0, created_at="")
         alike = replace(manifest, provenance=origin, weights_sha256="", scores={}, digest="")
-        group = groups.setdefault(msgspec.json.encode(alike) if origin.settings_digest else path, {})
+        group = groups.setdefault(
+            msgspec.json.encode(alike) if origin.settings_digest else path, {}
+        )
         seed = manifest.provenance.seed
         if seed in group:
-            raise InvalidInput(f"{group[seed]} and {path} have the same settings and the same training seed, {seed}; give only one of them")
+            raise InvalidInput(
+                f"{group[seed]} and {path} have the same settings and the same training seed,"
+                f" {seed}; give only one of them"
+            )
         group[seed] = path
 
     paths_by_group = [list(group.values()) for group in groups.values()]
-    return {LEARNED if len(groups) == 1 else paths[0]: [bundles[path] for path in paths] for paths in paths_by_group}
+    return {
+        LEARNED if len(groups) == 1 else paths[0]: [bundles[path] for path in paths]
+        for paths in paths_by_group
+    }

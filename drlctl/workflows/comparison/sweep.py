@@ -1,4 +1,6 @@
-"""`drlctl evaluate --sweep` as a function: a simulated comparison for each value of one key of the scenario."""
+"""`drlctl evaluate --sweep` as a function: a simulated comparison for each value of one key of the
+scenario.
+"""
 
 from __future__ import annotations
 
@@ -44,25 +46,46 @@ def evaluate_sweep(
     progress: Progress,
     **options: Any,
 ) -> RunFolder:
-    """Run `evaluate_simulated` for each value, in the subfolders of a new run.  `make_pair` finds the profile of a scenario.
+    """Run `evaluate_simulated` for each value, in the subfolders of a new run.
 
-    Raises InvalidConfig for a key or a value, InvalidInput if the values give nothing to compare, and what `evaluate_simulated` raises.
+    `make_pair` finds the profile of a scenario.
+
+    Raises InvalidConfig for a key or a value, InvalidInput if the values give nothing to compare,
+    and what `evaluate_simulated` raises.
     """
     if len(values) < 2 or "" in values:
-        raise InvalidInput(f"a sweep needs a key and at least two values, like workload.rate_per_s=10,20,40; got {key}={','.join(values)}")
+        raise InvalidInput(
+            "a sweep needs a key and at least two values, like workload.rate_per_s=10,20,40; got"
+            f" {key}={','.join(values)}"
+        )
     pairs = {value: make_pair(override_settings(scenario, [f"{key}={value}"])) for value in values}
     evaluated = [adapt_for_evaluation(pair.scenario) for pair in pairs.values()]
     if any(evaluated.count(each) > 1 for each in evaluated) or len(pairs) < len(values):
-        raise InvalidInput(f"{key}={','.join(values)} evaluates the same scenario twice; give different values of a key that it uses")
-    targets = [*(name.partition(", ")[0] for name in names if ":" in name), *(each for trainings in own.values() for each in trainings)]
+        raise InvalidInput(
+            f"{key}={','.join(values)} evaluates the same scenario twice; give different values of"
+            " a key that it uses"
+        )
+    targets = [
+        *(name.partition(", ")[0] for name in names if ":" in name),
+        *(each for trainings in own.values() for each in trainings),
+    ]
     if any(is_function(resolve_own(target)) for target in targets):
         _check_same_actions(key, list(pairs.values()))
 
-    folder = create_run(root, scenario, seeds=range(FIRST_SEED, FIRST_SEED + num_episodes), name=name)
+    folder = create_run(
+        root, scenario, seeds=range(FIRST_SEED, FIRST_SEED + num_episodes), name=name
+    )
     runs = {value: f"value-{number}" for number, value in enumerate(values, 1)}
     for value, part in divide_progress(progress, values):
         evaluate_simulated(
-            *pairs[value], names=names, own=own, num_episodes=num_episodes, root=folder.path, name=runs[value], progress=part, **options
+            *pairs[value],
+            names=names,
+            own=own,
+            num_episodes=num_episodes,
+            root=folder.path,
+            name=runs[value],
+            progress=part,
+            **options,
         )
     write_json(folder.path / SWEEP_NAME, Sweep(key=key, runs=runs))
     return folder
@@ -71,6 +94,7 @@ def evaluate_sweep(
 def _check_same_actions(key: str, pairs: Sequence[ProfiledScenario]) -> None:
     if len({build_action_set_costs(*pair).decisions for pair in pairs}) > 1:
         raise InvalidInput(
-            f"{key} changes the action set, so a function's actions would mean other decisions for each value; give"
-            " `drlctl.as_policy(function, env)` with the environment of its training"
+            f"{key} changes the action set, so a function's actions would mean other decisions for"
+            " each value; give `drlctl.as_policy(function, env)` with the environment of its"
+            " training"
         )

@@ -1,8 +1,12 @@
-"""Run the training job of `drlctl up` while its site serves requests.  The command calls `attend_job`.
+"""Run the training job of `drlctl up` while its site serves requests.
 
-If the job trains another model than the served one, only its last weights are kept.  Otherwise each better version is released:
+The command calls `attend_job`.
 
-round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run folder
+If the job trains another model than the served one, only its last weights are kept. Otherwise each
+better version is released:
+
+round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run
+folder
 """
 
 from __future__ import annotations
@@ -34,14 +38,20 @@ from drlctl.workflows.jobs.site_job import SiteJob
 MODEL_NAME = "model"
 """Name of the run's subfolder with the last version that was released."""
 PAUSE_S = 5.0
-"""Pause after each look at the job's weights, so that fast rounds do not keep a core busy with builds."""
+"""Pause after each look at the job's weights, so that fast rounds do not keep a core busy with
+builds.
+"""
 
 
 @contextlib.contextmanager
-def attend_job(scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, site: Path, root: Path) -> Iterator[None]:
-    """Run the scenario's job, if it has one, on the nodes of a site.  A new run folder below `root` keeps its weights.
+def attend_job(
+    scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, site: Path, root: Path
+) -> Iterator[None]:
+    """Run the scenario's job, if it has one, on the nodes of a site.
 
-    `tau`: the rule for `LiveJob.begin`.  Raises SystemFailure.
+    A new run folder below `root` keeps its weights.
+
+    `tau`: the rule for `LiveJob.begin`. Raises SystemFailure.
     """
     with contextlib.ExitStack() as stack:
         if (job := make_live_job(scenario, nodes)) is not None:
@@ -49,7 +59,11 @@ def attend_job(scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, sit
             stack.enter_context(job).begin(0, tau)
             stack.callback(lambda: note(describe_job(job.report)))
             run = create_run(root, scenario, seeds=[job.config.seed])
-            stack.enter_context(VersionReleaser(job, site, run) if scenario.trains_its_model else _keep_last_weights(job, run))
+            stack.enter_context(
+                VersionReleaser(job, site, run)
+                if scenario.trains_its_model
+                else _keep_last_weights(job, run)
+            )
         yield
 
 
@@ -58,8 +72,9 @@ def describe_job(report: JobReport) -> str:
     if not report.num_rounds:
         return "training job beside the requests: no round was finished"
     return (
-        f"training job beside the requests: {report.num_rounds} rounds of {report.num_steps / report.num_rounds:.1f} local steps,"
-        f" test loss {report.initial_loss:.3f} to {report.final_loss:.3f}"
+        f"training job beside the requests: {report.num_rounds} rounds of"
+        f" {report.num_steps / report.num_rounds:.1f} local steps, test loss"
+        f" {report.initial_loss:.3f} to {report.final_loss:.3f}"
     )
 
 
@@ -77,9 +92,11 @@ def _keep_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
 
 
 class VersionReleaser:
-    """A thread releases each version of the job's model that is better than the served one, while the `with` block runs.
+    """A thread releases each version of the job's model that is better than the served one, while
+    the `with` block runs.
 
-    The run's folder has the weights and the model of the last release.  A release has no canary, which would take longer than many rounds.
+    The run's folder has the weights and the model of the last release. A release has no canary,
+    which would take longer than many rounds.
     """
 
     def __init__(self, job: LiveJob, site: Path, run: RunFolder) -> None:
@@ -112,7 +129,11 @@ class VersionReleaser:
             if (num_rounds := self._job.report.num_rounds) == seen_rounds:
                 continue
             seen_rounds = num_rounds
-            SiteJob(job=self._job.config, initial_loss=self._job.report.initial_loss, rounds=self._job.records).save(self._site)
+            SiteJob(
+                job=self._job.config,
+                initial_loss=self._job.report.initial_loss,
+                rounds=self._job.records,
+            ).save(self._site)
             try:
                 self._release_if_better(num_rounds)
             except (DrlctlError, OSError) as exc:
@@ -143,7 +164,10 @@ class VersionReleaser:
         note(f"release {order.number}, after round {num_rounds}, {comparison.describe()}")
 
     def _await(self, order: Order) -> None:
-        """Wait until the release is in use.  Raises InvalidRelease if it is withdrawn, and PeerLost if the system stops first."""
+        """Wait until the release is in use.
+
+        Raises InvalidRelease if it is withdrawn, and PeerLost if the system stops first.
+        """
         releases = ReleaseFolder(self._site)
         while (end := find_rollout_end(order, releases.state(), is_patient=False)) is None:
             if self._stopping.wait(LOOK_S):
@@ -155,13 +179,16 @@ class VersionReleaser:
 def copy_reference_times(first: Manifest, later: Manifest) -> Manifest:
     """A later version with the reference times of the first, if both have the same stages.
 
-    Emulated tiers multiply these times.  Measured again on a host that is busy with the nodes, they would slow those tiers down.
+    Emulated tiers multiply these times. Measured again on a host that is busy with the nodes, they
+    would slow those tiers down.
     """
     if later.exit_ends != first.exit_ends or not later.variants.keys() <= first.variants.keys():
         return later
     variants = {
         name: replace(
-            info, stage_reference_s=first.variants[name].stage_reference_s, head_reference_s=first.variants[name].head_reference_s
+            info,
+            stage_reference_s=first.variants[name].stage_reference_s,
+            head_reference_s=first.variants[name].head_reference_s,
         )
         for name, info in later.variants.items()
     }

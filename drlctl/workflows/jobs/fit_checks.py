@@ -24,8 +24,9 @@ CLASS_BYTES = 10
 def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """Complete a job with all that follows from its model, and return it with its initial weights.
 
-    An invalid job fails at once, not half a minute later on the nodes.  Raises like `build_model_job`; MissingExtra; InvalidConfig
-    for an unknown aggregator or compressor, a cut that the network lacks, and a job that is too large for a message.
+    An invalid job fails at once, not half a minute later on the nodes. Raises like
+    `build_model_job`; MissingExtra; InvalidConfig for an unknown aggregator or compressor, a cut
+    that the network lacks, and a job that is too large for a message.
     """
     if not job.has_strategy:
         find_aggregator(job.aggregator)
@@ -40,17 +41,23 @@ def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     size = max(len(msgspec.msgpack.encode(job)), CLASS_BYTES * len(job.data.classes))
     if size > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
         raise InvalidConfig(
-            f"the job with its {len(job.data.classes)} classes takes {size} bytes, at most {limit} fit; name fewer with --classes"
+            f"the job with its {len(job.data.classes)} classes takes {size} bytes, at most {limit}"
+            " fit; name fewer with --classes"
         )
     if job.architecture == "split":
         try:
             split_model(make_job_network(job), job.cut)
         except (InvalidDecision, InvalidModel) as exc:
-            raise InvalidConfig(f"job {job.name!r} cannot be trained with its network: {exc}") from exc
+            raise InvalidConfig(
+                f"job {job.name!r} cannot be trained with its network: {exc}"
+            ) from exc
     return job, start
 
 
 def check_data(job: FitJob) -> None:
-    """Read the data that a resolved job divides, and print which files it leaves out.  Raises like `load_job_data`."""
+    """Read the data that a resolved job divides, and print which files it leaves out.
+
+    Raises like `load_job_data`.
+    """
     load_job_data(job)
     note(*(f"the job leaves out {line}" for line in describe_left_out(job.data, job.model_facts)))

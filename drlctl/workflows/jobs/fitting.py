@@ -1,6 +1,7 @@
 """`drlctl fit` as functions: run training jobs, and keep their results in a run folder.
 
-fit               starts nodes on this host, which divide one data set, and runs one job or several on them
+fit               starts nodes on this host, which divide one data set, and runs one job or several
+                  on them
 fit_on_machines   runs one job on the running nodes of a site, where each device has its own data
 resume            continues an interrupted run of either kind
 """
@@ -35,7 +36,9 @@ from drlctl.workflows.jobs.run_jobs import run_remaining, warm_up
 from drlctl.workflows.jobs.site_job import NOBODY_DECIDES
 
 OnUnfinished = Callable[[FitRun], None]
-"""Called with the results so far of a run that is interrupted or fails, after its nodes have stopped."""
+"""Called with the results so far of a run that is interrupted or fails, after its nodes have
+stopped.
+"""
 
 
 def fit(
@@ -48,18 +51,24 @@ def fit(
     on_unfinished: OnUnfinished = lambda _: None,
     strategies: tuple[str, ...] = (),
 ) -> FitRun:
-    """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them one after another.
+    """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them
+    one after another.
 
-    `strategies`: the custom ones that the user has named. A scenario or a run's folder cannot allow code.
-    Raises InvalidConfig for jobs with different data, what `resolve_job` raises, SystemFailure if a node does not start or
-    ends early, RoundFailed if the only job fails.
+    `strategies`: the custom ones that the user has named. A scenario or a run's folder cannot allow
+    code.
+    Raises InvalidConfig for jobs with different data, what `resolve_job` raises, SystemFailure if a
+    node does not start or ends early, RoundFailed if the only job fails.
     """
     if len({job.data for job in jobs}) != 1:
         raise InvalidConfig("jobs on the same nodes need the same data and clients")
     if any(job.data.is_own for job in jobs):
-        raise InvalidConfig("nodes on this host have no data of their own: train on a site, or give another data.partition")
+        raise InvalidConfig(
+            "nodes on this host have no data of their own: train on a site, or give another"
+            " data.partition"
+        )
     if any(job.tau.rule == "decided" for job in jobs):
         raise InvalidConfig(NOBODY_DECIDES)
+
     first, _ = resolve_job(jobs[0])
     check_data(first)
     jobs = [first, *jobs[1:]]
@@ -77,7 +86,10 @@ def fit_on_machines(
     on_clients: OnClients,
     on_unfinished: OnUnfinished,
 ) -> FitRun:
-    """Run the scenario's job on the own data of running nodes.  Raises like `place_job`, `resolve_job` and `run_on_machines`."""
+    """Run the scenario's job on the own data of running nodes.
+
+    Raises like `place_job`, `resolve_job` and `run_on_machines`.
+    """
     job, start = resolve_for_machines(scenario.fit, machines)
     folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
     write_json(folder.path / MACHINES_NAME, machines)
@@ -86,11 +98,16 @@ def fit_on_machines(
 
 
 def resume(
-    path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clients: OnClients = lambda _: None, strategies: tuple[str, ...] = ()
+    path: Path,
+    progress: Progress,
+    on_unfinished: OnUnfinished,
+    on_clients: OnClients = lambda _: None,
+    strategies: tuple[str, ...] = (),
 ) -> FitRun:
     """Continue an interrupted run, from the last saved round of its current job.
 
-    For a finished run it returns the results and starts no node.  Raises InvalidInput for a folder that is no run of `fit`.
+    For a finished run it returns the results and starts no node. Raises InvalidInput for a folder
+    that is no run of `fit`.
     """
     folder = open_run(path)
     scenario = folder.load_scenario()
@@ -99,9 +116,11 @@ def resume(
     if not ledger.remaining:
         note(f"run {path} is finished")
         return ledger.run
+
     start = _reload_initial_weights(jobs[0])
     if jobs[0].data.is_own:
         return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
+
     check_data(jobs[0])
     return _run_jobs(scenario, jobs, folder, progress, on_unfinished, strategies)
 
@@ -111,39 +130,75 @@ def explain_resuming(run: FitRun) -> str:
     if not run.unplayed:
         return f"every job is finished: `drlctl fit --resume {run.folder}` prints the table again"
     if (Path(run.folder) / MACHINES_NAME).exists():
-        return f"`drlctl fit --resume {run.folder}` continues from the last round that the server has saved"
+        return (
+            f"`drlctl fit --resume {run.folder}` continues from the last round that the server has"
+            " saved"
+        )
+
     count = len(run.jobs) + len(run.left_out) + len(run.unplayed)
     interrupted = run.unplayed[0]
     ended = f"{len(run.jobs)} of {count} jobs are finished and kept; " if count > 1 else ""
     if any((RunFolder(Path(run.folder)).nodes / interrupted).glob("*/*")):
-        return f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}` continues from there"
-    return f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it again"
+        return (
+            f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}`"
+            " continues from there"
+        )
+
+    return (
+        f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it"
+        " again"
+    )
 
 
 def read_jobs(folder: RunFolder) -> list[FitJob]:
-    """The jobs of a run, of which the first is resolved.  Raises InvalidInput and InvalidConfig."""
+    """The jobs of a run, of which the first is resolved. Raises InvalidInput and InvalidConfig."""
     path = folder.path / JOBS_NAME
-    return [decode_config(job, FitJob, str(path)) for job in read_json(path, list[dict[str, Any]], "the jobs of a run of `drlctl fit`")]
+    return [
+        decode_config(job, FitJob, str(path))
+        for job in read_json(path, list[dict[str, Any]], "the jobs of a run of `drlctl fit`")
+    ]
 
 
 def _reload_initial_weights(job: FitJob) -> tuple[np.ndarray, ...]:
-    """The initial weights of a run's model.  Raises InvalidInput if this host's model of that name has changed since the run began."""
+    """The initial weights of a run's model.
+
+    Raises InvalidInput if this host's model of that name has changed since the run began.
+    """
     again, start = resolve_job(job)
-    facts = replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance
+    # Nodes compare the probe, with a tolerance.
+    facts = replace(again.model_facts, probe=job.model_facts.probe)
     if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, job.facts]):
-        raise InvalidInput(f"the model {job.model_name!r} has changed since this run began; start a new run")
+        raise InvalidInput(
+            f"the model {job.model_name!r} has changed since this run began; start a new run"
+        )
     return start
 
 
 def _run_on_machines(
-    job: FitJob, start: Sequence[np.ndarray], folder: RunFolder, progress: Progress, on_clients: OnClients, on_unfinished: OnUnfinished
+    job: FitJob,
+    start: Sequence[np.ndarray],
+    folder: RunFolder,
+    progress: Progress,
+    on_clients: OnClients,
+    on_unfinished: OnUnfinished,
 ) -> FitRun:
-    machines = read_json(folder.path / MACHINES_NAME, Machines, "the nodes of a run of `drlctl fit`")
+    machines = read_json(
+        folder.path / MACHINES_NAME, Machines, "the nodes of a run of `drlctl fit`"
+    )
     with lock_run(folder):
         ledger = FitLedger(folder, [job], ())
         with _tell_if_unfinished(ledger, on_unfinished):
             ledger.add(
-                job, run_on_machines(job, start, machines, folder.weights, progress, on_clients, lambda so_far: so_far.save(machines.site))
+                job,
+                run_on_machines(
+                    job,
+                    start,
+                    machines,
+                    folder.weights,
+                    progress,
+                    on_clients,
+                    lambda so_far: so_far.save(machines.site),
+                ),
             )
     return ledger.run
 
@@ -160,9 +215,15 @@ def _tell_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> Itera
 
 
 def _assign_folder(folder: RunFolder, job: FitJob) -> FitJob:
-    """The job with its state in the run's folder.  Raises InvalidConfig for a job with another folder."""
+    """The job with its state in the run's folder.
+
+    Raises InvalidConfig for a job with another folder.
+    """
     if job.folder and (folder.nodes / job.folder).resolve() != (folder.nodes / job.name).resolve():
-        raise InvalidConfig(f"job {job.name!r} keeps its state in {folder.nodes / job.name}: remove its `folder`, which is {job.folder!r}")
+        raise InvalidConfig(
+            f"job {job.name!r} keeps its state in {folder.nodes / job.name}: remove its `folder`,"
+            f" which is {job.folder!r}"
+        )
     return replace(job, folder=job.name)
 
 
@@ -175,7 +236,8 @@ def _run_jobs(
     strategies: tuple[str, ...],
 ) -> FitRun:
     kept = [_assign_folder(folder, job) for job in jobs]
-    access = make_access(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
+    # The others have its data, and its model or one of the zoo.
+    access = make_access(kept[:1], folder.nodes.resolve())
     access = replace(access, strategies=strategies)
     num_devices = jobs[0].data.num_clients
     with lock_run(folder):
@@ -184,7 +246,13 @@ def _run_jobs(
         with _tell_if_unfinished(ledger, on_unfinished):
             progress("starting nodes", 0.0)
             model_dirs = ensure_models(scenario.models)
-            with launch_nodes(scenario.topology, *model_dirs, num_devices=num_devices, preload=False, training=access) as nodes:
+            with launch_nodes(
+                scenario.topology,
+                *model_dirs,
+                num_devices=num_devices,
+                preload=False,
+                training=access,
+            ) as nodes:
                 if len(jobs) > 1:
                     warm_up(nodes, num_devices, progress)
                 run_remaining(nodes, ledger, progress, folder.weights if len(jobs) == 1 else None)

@@ -1,7 +1,8 @@
 """The machines of a site that take part in a training job.
 
-`locate_site` finds the site's folder, and `select_machines` reads the machines from it. `place_job` then sets the job's number of clients
-and its server, and `assign_site_roles` gives each machine its role. A trainer is here a user who has joined the site to start jobs.
+`locate_site` finds the site's folder, and `select_machines` reads the machines from it. `place_job`
+then sets the job's number of clients and its server, and `assign_site_roles` gives each machine its
+role. A trainer is here a user who has joined the site to start jobs.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ NO_CLOUD = " no cloud"
 
 
 class Machines(msgspec.Struct, frozen=True, kw_only=True):
-    """Name -> address of the nodes of each tier. Devices have an empty address, because their edges invite them."""
+    """Name -> address of the nodes of each tier.
+
+    Devices have an empty address, because their edges invite them.
+    """
 
     devices: dict[str, str]
     edges: dict[str, str]
@@ -43,7 +47,8 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def locate_site(site: Path) -> Path:
-    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh copy of the machines and configuration.
+    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh
+    copy of the machines and configuration.
 
     Raises InvalidConfig if there is neither, and the errors of `ask_membership`.
     """
@@ -53,9 +58,10 @@ def locate_site(site: Path) -> Path:
     joined = read_machine(folder)
     if joined is None or joined.membership.tier != "trainer":
         raise InvalidConfig(
-            f"{site} has no site: run this where `drlctl init` or `drlctl up` runs, or join as a trainer. With --clients N --data FOLDER,"
-            " nodes on this host divide one folder"
+            f"{site} has no site: run this where `drlctl init` or `drlctl up` runs, or join as a"
+            " trainer. With --clients N --data FOLDER, nodes on this host divide one folder"
         )
+
     told = ask_membership(folder, joined)
     check_no_files("", told.site_config)
     write_atomically(folder / COPY_NAME, told.site_config.encode())
@@ -65,7 +71,9 @@ def locate_site(site: Path) -> Path:
 
 
 def select_machines(site: Path, clients: Sequence[str], *, needs_cloud: bool) -> Machines:
-    """The site's servers, and the devices of these names, or else all. Its cloud takes part only if several edges or the job need it.
+    """The site's servers, and the devices of these names, or else all.
+
+    Its cloud takes part only if several edges or the job need it.
 
     Raises InvalidInput for an unknown device.
     """
@@ -73,39 +81,84 @@ def select_machines(site: Path, clients: Sequence[str], *, needs_cloud: bool) ->
     controller_host = parse_host(from_this_host(members.listen))
 
     def list_servers(tier: Tier) -> dict[str, str]:
-        # A server has a `place`, its hosts and port, once it has started. Without hosts, it runs on the controller's host.
-        started = ((one, one.place) for one in members.machines if one.tier == tier and one.place is not None)
-        return {one.name: format_tcp_address((place.hosts or (controller_host,))[0], place.port, one.key) for one, place in started}
+        # A server has a `place`, its hosts and port, once it has started. Without hosts, it runs on
+        # the controller's host.
+        started = (
+            (one, one.place)
+            for one in members.machines
+            if one.tier == tier and one.place is not None
+        )
+        return {
+            one.name: format_tcp_address(
+                (place.hosts or (controller_host,))[0], place.port, one.key
+            )
+            for one, place in started
+        }
 
     devices = [one.name for one in members.machines if one.tier == "device"]
     if unknown := [name for name in clients if name not in devices]:
         raise InvalidInput(describe_unknown_name("device", unknown[0], devices))
     edges = list_servers("edge")
-    clouds = dict(list(list_servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}  # edges prefer the first
-    return Machines(devices=dict.fromkeys(clients or devices, ""), edges=edges, clouds=clouds, keys=str(site.absolute() / "keys"))
+    # Edges prefer the first.
+    clouds = dict(list(list_servers("cloud").items())[:1]) if needs_cloud or len(edges) > 1 else {}
+    return Machines(
+        devices=dict.fromkeys(clients or devices, ""),
+        edges=edges,
+        clouds=clouds,
+        keys=str(site.absolute() / "keys"),
+    )
 
 
 def place_job(job: FitJob, machines: Machines) -> FitJob:
-    """The job with these clients and this server. Raises InvalidInput if a tier is missing, InvalidConfig if the job needs other nodes."""
+    """The job with these clients and this server.
+
+    Raises InvalidInput if a tier is missing, InvalidConfig if the job needs other nodes.
+    """
     if not machines.devices or not machines.edges:
-        raise InvalidInput(f"a job needs devices with data and the edge above them, got {len(machines.devices)} and {len(machines.edges)}")
+        raise InvalidInput(
+            f"a job needs devices with data and the edge above them, got {len(machines.devices)}"
+            f" and {len(machines.edges)}"
+        )
+
     needs_cloud = len(machines.edges) > 1 or job.architecture == "hierarchical"
     if needs_cloud and not machines.clouds:
         raise InvalidInput(
-            f"a {job.architecture} job with {len(machines.edges)} edges needs a cloud as its server;"
-            " add one to the site with `drlctl token new cloud`"
+            f"a {job.architecture} job with {len(machines.edges)} edges needs a cloud as its"
+            " server; add one to the site with `drlctl token new cloud`"
         )
+
     try:
-        return replace(job, data=replace(job.data, num_clients=len(machines.devices)), root="cloud" if machines.clouds else "edge")
+        return replace(
+            job,
+            data=replace(job.data, num_clients=len(machines.devices)),
+            root="cloud" if machines.clouds else "edge",
+        )
     except ValueError as exc:
         raise InvalidConfig(str(exc)) from exc
 
 
-def assign_site_roles(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
-    """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices gets `relay`."""
+def assign_site_roles(
+    job: FitJob, machines: Machines, edge_of: Mapping[str, str]
+) -> dict[str, AssignedRole]:
+    """The role of each node.
+
+    `edge_of`: device -> its edge; the first edge by default. An edge without devices gets `relay`.
+    """
     cloud = next(iter(machines.clouds), NO_CLOUD)
-    device_edges = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
-    # Node -> the upstream node.  `assign_roles` would take an edge without devices for a client, so such edges are added afterwards.
-    upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in device_edges.values()}, **device_edges}
+    device_edges = {
+        name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices
+    }
+
+    # Node -> the upstream node. `assign_roles` would take an edge without devices for a client, so
+    # such edges are added afterwards.
+    upstreams = {
+        cloud: "",
+        **{edge: cloud for edge in machines.edges if edge in device_edges.values()},
+        **device_edges,
+    }
     roles = assign_roles(job, upstreams, machines.clouds | machines.edges | machines.devices)
-    return roles | {name: AssignedRole(address=address, role="relay") for name, address in machines.edges.items() if name not in roles}
+    return roles | {
+        name: AssignedRole(address=address, role="relay")
+        for name, address in machines.edges.items()
+        if name not in roles
+    }

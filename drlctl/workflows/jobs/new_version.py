@@ -1,4 +1,6 @@
-"""The end of a job that has trained a model: build its new version, and compare that with the old one on held-back data."""
+"""The end of a job that has trained a model: build its new version, and compare that with the old
+one on held-back data.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +23,12 @@ from drlctl.workflows.jobs.fitting import read_jobs
 
 
 def make_version(run: FitRun, progress: Progress) -> TrainedVersion | None:
-    """Build a finished run's model version if needed, and add it to the summary.  None unless the run trained one network of a named model.
+    """Build a finished run's model version if needed, and add it to the summary.
 
-    Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
+    None unless the run trained one network of a named model.
+
+    Raises InvalidInput if the model has been replaced since the run began, and like
+    `build_version`.
     """
     if len(run.jobs) != 1 or not run.jobs[0].model or run.jobs[0].architecture == "local":
         return None
@@ -32,9 +37,10 @@ def make_version(run: FitRun, progress: Progress) -> TrainedVersion | None:
     present = load_manifest(ensure_model(job.model)).version
     if present != job.model_facts.version:
         raise InvalidInput(
-            f"this run has trained version {job.model_facts.version} of {job.model!r}, but this host has {present} now;"
-            " --no-build shows the run"
+            f"this run has trained version {job.model_facts.version} of {job.model!r}, but this"
+            f" host has {present} now; --no-build shows the run"
         )
+
     import_from_here()
     built = build_version(job.model, folder.weights, job.data.classes, progress)
     keep_trained_version(built.spec, built.folder)
@@ -44,7 +50,9 @@ def make_version(run: FitRun, progress: Progress) -> TrainedVersion | None:
         version=manifest.version,
         old_version=job.model_facts.version,
         folder=str(built.folder),
-        comparison=run.jobs[0].comparison if job.data.is_own else _compare_here(job, folder.weights),
+        comparison=run.jobs[0].comparison
+        if job.data.is_own
+        else _compare_here(job, folder.weights),
         notes=(*manifest.notes, *manifest.warnings),
     )
     write_json(folder.summary, replace(run, version=version))

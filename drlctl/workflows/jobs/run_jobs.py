@@ -8,7 +8,15 @@ from pathlib import Path
 from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.experiments.studies.fit.summary import explain_left_out
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel, PeerLost, RoundFailed, SystemFailure
+from drlctl.runtime.errors import (
+    DrlctlError,
+    InvalidConfig,
+    InvalidInput,
+    InvalidModel,
+    PeerLost,
+    RoundFailed,
+    SystemFailure,
+)
 from drlctl.runtime.host.progress import Progress, divide_progress, scale_progress
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
@@ -18,14 +26,29 @@ from drlctl.workflows.jobs.fit_checks import resolve_job
 
 
 def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
-    """Let all nodes train for one step, so that the first job of a comparison does not pay for loading torch.  Raises as `run_job`."""
+    """Let all nodes train for one step, so that the first job of a comparison does not pay for
+    loading torch.
+
+    Raises as `run_job`.
+    """
     data = DataSpec(num_clients=num_clients, partition="iid")
-    job = FitJob(name="warm-up", architecture="hierarchical", data=data, rounds=1, edge_rounds=1, tau=TauSpec(tau=1))
+    job = FitJob(
+        name="warm-up",
+        architecture="hierarchical",
+        data=data,
+        rounds=1,
+        edge_rounds=1,
+        tau=TauSpec(tau=1),
+    )
     run_job(nodes, job, scale_progress(progress, 0.0, 0.0))
 
 
-def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None) -> None:
-    """Run the remaining jobs of a run.  If there are several, a job that is refused or fails is reported and left out.
+def run_remaining(
+    nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None
+) -> None:
+    """Run the remaining jobs of a run.
+
+    If there are several, a job that is refused or fails is reported and left out.
 
     `result`: the file for the trained state dict, if the run has only one job.
     Raises what `run_job` raises; refusals and RoundFailed only if no job succeeds.
@@ -42,14 +65,20 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, re
             ledger.add(job, records)
 
 
-def run_job(nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None) -> tuple[RoundRecord, ...]:
-    """Run one job to its end, from its start or its saved state, and return the records of all rounds.
+def run_job(
+    nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None
+) -> tuple[RoundRecord, ...]:
+    """Run one job to its end, from its start or its saved state, and return the records of all
+    rounds.
 
     `result`: the file for the state dict of the trained network.
-    Raises like `resolve_job`, InvalidInput if a node refuses it, RoundFailed, PeerLost, and SystemFailure if a node has ended.
+    Raises like `resolve_job`, InvalidInput if a node refuses it, RoundFailed, PeerLost, and
+    SystemFailure if a node has ended.
     """
     job, start = resolve_job(job)
-    with FitSession(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start) as session:
+    with FitSession(
+        job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start
+    ) as session:
         progress(f"{job.name}: nodes load torch and data", 0.0)
         try:
             records = follow(session, progress, result)
@@ -70,9 +99,12 @@ def follow(
     result: Path | None = None,
     on_round: Callable[[RoundRecord, FitReport], None] = lambda *_: None,
 ) -> tuple[RoundRecord, ...]:
-    """Start a session's job, and return the records of all rounds once it is done.  Raises like `FitSession.start` and `run`.
+    """Start a session's job, and return the records of all rounds once it is done.
 
-    `result`: the file for the state dict of the trained network.  A `local` job has none, because each client has its own.
+    Raises like `FitSession.start` and `run`.
+
+    `result`: the file for the state dict of the trained network. A `local` job has none, because
+    each client has its own.
     """
     job = session.job
     ready = session.start()
@@ -86,8 +118,20 @@ def follow(
             return
         if job.data.is_own:
             reasons = explain_left_out(record)
-            note(*(f"round {record.round} goes without {name}: {reason}" for name, reason in reasons.items() if name not in away))
-            note(*(f"{name} takes part from round {record.round} on" for name in record.clients if name in away))
+            note(
+                *(
+                    f"round {record.round} goes without {name}: {reason}"
+                    for name, reason in reasons.items()
+                    if name not in away
+                )
+            )
+            note(
+                *(
+                    f"{name} takes part from round {record.round} on"
+                    for name in record.clients
+                    if name in away
+                )
+            )
             away.update(reasons)
             away.difference_update(record.clients)
         progress(describe_round(job, record), record.round / job.rounds)
@@ -102,7 +146,9 @@ def follow(
 
 
 def raise_if_node_ended(nodes: RunningNodes, failure: DrlctlError) -> None:
-    """Raise SystemFailure with the last output of a node that has ended, if one has, because that is the cause of `failure`."""
+    """Raise SystemFailure with the last output of a node that has ended, if one has, because that
+    is the cause of `failure`.
+    """
     try:
         nodes.check()
     except SystemFailure as ended:
@@ -116,4 +162,7 @@ def describe_round(job: FitJob, record: RoundRecord) -> str:
     air = ", modelled air" if record.air is not None else ""
     tau = "" if job.local.epochs else f", tau {record.tau}"
     name = job.model if job.data.is_own else job.name
-    return f"{name}: round {record.round} of {job.rounds}{tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"
+    return (
+        f"{name}: round {record.round} of {job.rounds}{tau}, loss"
+        f" {record.loss:.3f}{accuracy}{missing}{air}"
+    )

@@ -1,7 +1,9 @@
-"""Keep the last training job of each model of a site, and let the released policy decide the tau of a new job.
+"""Keep the last training job of each model of a site, and let the released policy decide the tau of
+a new job.
 
-A running job saves its rounds as a `SiteJob`.  `drlctl train --site` simulates that job to learn tau (job_scenario.py).
-When `drlctl fit` prepares the next job on the site, it calls `hand_tau_to_policy`.
+A running job saves its rounds as a `SiteJob`. `drlctl train --site` simulates that job to learn tau
+(job_scenario.py). When `drlctl fit` prepares the next job on the site, it calls
+`hand_tau_to_policy`.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ from drlctl.site.releases import ReleaseFolder
 MAX_ROUNDS = 200
 """Number of a job's first rounds that are kept."""
 NOBODY_DECIDES = (
-    "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or train a policy for a site's federated job with"
-    " `drlctl train --site --release`"
+    "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or train a"
+    " policy for a site's federated job with `drlctl train --site --release`"
 )
 
 
@@ -34,12 +36,18 @@ class SiteJob(msgspec.Struct, frozen=True, kw_only=True):
     job: FitJob
     initial_loss: float
     rounds: tuple[RoundRecord, ...]
-    """The rounds so far.  Their tau is the number of local steps of the largest client, even if the job counts epochs."""
+    """The rounds so far.
+
+    Their tau is the number of local steps of the largest client, even if the job counts epochs.
+    """
     epoch_steps: int = 1
     """Local steps in which the largest client sees all of its examples."""
 
     def save(self, site: Path) -> None:
-        """Save this job as the last one of its model.  A failure is only printed, because the job can go on."""
+        """Save this job as the last one of its model.
+
+        A failure is only printed, because the job can go on.
+        """
         try:
             if len(self.rounds) <= MAX_ROUNDS:
                 write_json(locate_job(site, self.job.model), self)
@@ -53,7 +61,7 @@ def locate_job(site: Path, model: str) -> Path:
 
 
 def read_site_job(site: Path, model: str) -> SiteJob | None:
-    """The last job of a model; None if it has had none.  Raises InvalidInput for a damaged file."""
+    """The last job of a model; None if it has had none. Raises InvalidInput for a damaged file."""
     path = locate_job(site, model)
     if path.exists():
         return read_json(path, SiteJob, "the last job of a site")
@@ -61,25 +69,38 @@ def read_site_job(site: Path, model: str) -> SiteJob | None:
 
 
 def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
-    """Let the released policy decide the job's tau, if it has learned that, and if the owner has not set the work of a round.
+    """Let the released policy decide the job's tau, if it has learned that, and if the owner has
+    not set the work of a round.
 
-    `given`: the keys that the owner has set.  Raises InvalidConfig for a decided tau that no policy would decide, and InvalidRelease.
+    `given`: the keys that the owner has set. Raises InvalidConfig for a decided tau that no policy
+    would decide, and InvalidRelease.
     """
     demands_policy = job.tau.rule == "decided"
-    if not demands_policy and {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}.intersection(given):
+    if not demands_policy and {
+        "fit.tau",
+        "fit.tau.rule",
+        "fit.tau.tau",
+        "fit.local.epochs",
+    }.intersection(given):
         return job
+
     releases = ReleaseFolder(site)
     if not releases.find_present():  # a trainer's host
         if demands_policy:
-            raise InvalidConfig("fit.tau.rule is 'decided', which needs the site's releases: give --tau, or run this on its first machine")
+            raise InvalidConfig(
+                "fit.tau.rule is 'decided', which needs the site's releases: give --tau, or run"
+                " this on its first machine"
+            )
         note("only a job from the site's first machine uses a learned tau")
         return job
+
     release = releases.read(releases.find_present()).release
     if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
         policy = releases.policy(release, job.model)
         if policy.cost_model.job is not None and not policy.policy_spec:
             return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-        if policy.policy_spec and find_heuristic(policy.policy_spec) is None:  # an own class may decide tau
+        # An own class may decide tau.
+        if policy.policy_spec and find_heuristic(policy.policy_spec) is None:
             return job
     if demands_policy:
         raise InvalidConfig(NOBODY_DECIDES)
@@ -87,12 +108,19 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
 
 
 def _begin_with_tau(site: Path, job: FitJob, tau: int, given: Sequence[str]) -> FitJob:
-    """Hand tau to the policy, starting at `tau`.  By default, a job whose rounds are now shorter than an epoch gets more of them."""
+    """Hand tau to the policy, starting at `tau`.
+
+    By default, a job whose rounds are now shorter than an epoch gets more of them.
+    """
     if "fit.tau.tau" in given:
         tau = job.tau.tau
     rule = replace(job.tau, rule="decided", tau=min(tau, job.tau.max_tau))
     rounds = job.rounds
     if "fit.rounds" not in given and (last := read_site_job(site, job.model)) is not None:
         rounds = max(rounds, math.ceil(rounds * last.epoch_steps / rule.tau))
-    note(f"the released policy decides tau: {rule.tau} at first, and again at requests to {job.model}; --tau or --epochs overrides it")
+
+    note(
+        f"the released policy decides tau: {rule.tau} at first, and again at requests to"
+        f" {job.model}; --tau or --epochs overrides it"
+    )
     return replace(job, tau=rule, rounds=rounds, local=replace(job.local, epochs=0))

@@ -1,4 +1,7 @@
-"""Compare versions of a model on this host, for a job that divides one data set.  Needs the `train` extra."""
+"""Compare versions of a model on this host, for a job that divides one data set.
+
+Needs the `train` extra.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +11,21 @@ from safetensors.torch import load_file
 
 from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
 from drlctl.runtime.messages import FitJob, VersionOutcomes
-from drlctl.runtime.training.common.network import compute_logits, count_outcomes, load_weights, make_job_network
+from drlctl.runtime.training.common.network import (
+    compute_logits,
+    count_outcomes,
+    load_weights,
+    make_job_network,
+)
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.model import build_model_job
 
 
 class VersionJudge:
-    """Compares new weights with each accepted version on the job's held-back data.  The first version is the job's model."""
+    """Compares new weights with each accepted version on the job's held-back data.
+
+    The first version is the job's model.
+    """
 
     def __init__(self, job: FitJob) -> None:
         """Raises InvalidDataset, and like `build_model_job`."""
@@ -26,7 +37,8 @@ class VersionJudge:
         self._accepted = [(self._logits, job.model_facts.new_classes)]
 
     def compare(self, weights: Path) -> VersionComparison:
-        """Compare a state dict with the last accepted version, or with an earlier one against which it does harm.
+        """Compare a state dict with the last accepted version, or with an earlier one against which
+        it does harm.
 
         The earlier versions count too, so that a class cannot be lost in many small steps.
         """

@@ -1,6 +1,8 @@
-"""Build models for the user's own data, add and compress them, and report the results: for `drlctl models`.
+"""Build models for the user's own data, add and compress them, and report the results: for
+`drlctl models`.
 
-All other commands, and the Python API, turn an ONNX file or an hf:// name into a model with `resolve_model`.
+All other commands, and the Python API, turn an ONNX file or an hf:// name into a model with
+`resolve_model`.
 """
 
 from __future__ import annotations
@@ -41,13 +43,22 @@ from drlctl.runtime.models.registry import (
     read_source,
     register,
 )
-from drlctl.runtime.models.remembered import choose_name, choose_origin, make_portable, merge_options, recall_options, select_given
+from drlctl.runtime.models.remembered import (
+    choose_name,
+    choose_origin,
+    make_portable,
+    merge_options,
+    recall_options,
+    select_given,
+)
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.zoo import ZOO
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
-    """Results of exits by confidence on the test split, with thresholds calibrated on the validation split."""
+    """Results of exits by confidence on the test split, with thresholds calibrated on the
+    validation split.
+    """
 
     thresholds: tuple[float, ...]
     """Normalised entropy below which a request leaves, for every exit but the last."""
@@ -56,7 +67,9 @@ class Confidence(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: float | None
     """None without labels."""
     saved_fraction: float
-    """Mean reference time that is saved, as a share of the full network's; below 0 if the heads take longer than that."""
+    """Mean reference time that is saved, as a share of the full network's; below 0 if the heads
+    take longer than that.
+    """
 
 
 class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,13 +78,17 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: tuple[float, ...]
     """Share of correct predictions of each exit, on the test split; empty without labels."""
     largest_difference: float | None
-    """Largest difference from the untouched model's outputs, at any cut; None if they could not be compared."""
+    """Largest difference from the untouched model's outputs, at any cut.
+
+    It is None if they could not be compared.
+    """
     num_parameters: int
     flops: int
     stored_bytes: int
     """Size of all files of the variant."""
     loaded_bytes: int | None = None
-    """Memory with all segments loaded (runtime/models/building/memory_use.py); None: not measured."""
+    """Memory with all segments loaded (runtime/models/building/memory_use.py); None: not measured.
+    """
     stage_reference_s: tuple[float, ...]
     head_reference_s: tuple[float, ...]
     confidence: Confidence | None = None
@@ -99,33 +116,44 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_model(target: str, options: ModelOptions, progress: Progress) -> Built:
-    """Train `target` on the data of the options; or without data, build the model of that name as it is specified.
+    """Train `target` on the data of the options; or without data, build the model of that name as
+    it is specified.
 
     Raises InvalidConfig for options without data, and like `make_spec` and `ensure_model`.
     """
     import_from_here()
     if not options.data:
         if options != ModelOptions() or ":" in target:
-            raise InvalidConfig("options and factories need training data: give --data, a folder or digits")
+            raise InvalidConfig(
+                "options and factories need training data: give --data, a folder or digits"
+            )
         if target in ZOO:
             return report(ensure_model(target, progress=progress))
         return report(build_own(find_spec(target), progress=progress))
     if target not in ZOO and target in list_names():
-        raise InvalidConfig(f"{target!r} is trained already; build it without --data, or give its architecture")
+        raise InvalidConfig(
+            f"{target!r} is trained already; build it without --data, or give its architecture"
+        )
+
     with needs_extra("train", "training a network"):
         from drlctl.runtime.models.added.training_spec import make_spec
     return report(build_own(make_spec(target, options), progress=progress))
 
 
-def add_model(target: str, options: ModelOptions, progress: Progress, reset: Sequence[str] = ()) -> Built:
-    """Build and register a trained network, without training it; or copy the folder of a built model.
+def add_model(
+    target: str, options: ModelOptions, progress: Progress, reset: Sequence[str] = ()
+) -> Built:
+    """Build and register a trained network, without training it; or copy the folder of a built
+    model.
 
     A model that exists keeps the options that are not given again, except the fields in `reset`.
     Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
         if options != ModelOptions():
-            raise InvalidConfig(f"{target} is a built model, which is added as it is; leave out the options")
+            raise InvalidConfig(
+                f"{target} is a built model, which is added as it is; leave out the options"
+            )
         return report(add_folder(Path(target)))
     # These import onnx, which the other commands need not wait for.
     from drlctl.runtime.models.added.other_models import describe_built, describe_file, split_option
@@ -138,7 +166,11 @@ def add_model(target: str, options: ModelOptions, progress: Progress, reset: Seq
     for name, model in map(split_option, options.other_models):
         if name in others:
             raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
-        others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
+        others[name] = (
+            describe_built(ensure_model(model))
+            if model in list_names()
+            else describe_file(model, options)
+        )
     spec = replace(add_spec(target, options, named), other_models=others)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
     addition = Addition(choose_origin(target, spec.name), make_portable(options, spec))
@@ -146,26 +178,38 @@ def add_model(target: str, options: ModelOptions, progress: Progress, reset: Seq
 
 
 def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) -> ModelOptions:
-    """The options with the model's name, and with those that it remembers.  The user is told about both."""
+    """The options with the model's name, and with those that it remembers.
+
+    The user is told about both.
+    """
     name = named.name or name_target(target, named)
     if not named.name and is_source(target) and (own_name := choose_name(target)) != name:
-        note(f"{name} is another file's model, so this one is called {own_name}; `drlctl models add --name {name}` would replace that one")
+        note(
+            f"{name} is another file's model, so this one is called {own_name}; `drlctl models add"
+            f" --name {name}` would replace that one"
+        )
         name = own_name
 
     kept = recall_options(name, named, reset)
     fields = (select_given(kept) | select_given(kept.settings)).keys() - {"settings"}
     if fields:
         listed = ", ".join(sorted(set(map(name_option, fields))))
-        note(f"{name} keeps its earlier {listed}; to start afresh, first run `drlctl models remove {name}`")
+        note(
+            f"{name} keeps its earlier {listed}; to start afresh, first run `drlctl models remove"
+            f" {name}`"
+        )
     return replace(merge_options(kept, named), name=name)
 
 
 def resolve_model(target: str) -> str:
-    """The name of the model that a user means.  An ONNX file or hub model is prepared at its first use, and again if the file changes.
+    """The name of the model that a user means.
 
-    A model that `drlctl models add` has made from the same file is used with its options.  Assumed settings are printed every time.
-    Raises InvalidConfig in place of overwriting a model that was trained or compressed here, or is of unknown origin, and
-    like `add_model`.
+    An ONNX file or hub model is prepared at its first use, and again if the file changes.
+
+    A model that `drlctl models add` has made from the same file is used with its options. Assumed
+    settings are printed every time.
+    Raises InvalidConfig in place of overwriting a model that was trained or compressed here, or is
+    of unknown origin, and like `add_model`.
     """
     if not is_source(target):
         return target
@@ -177,29 +221,37 @@ def resolve_model(target: str) -> str:
             if target == name:  # such as resnet.onnx, which is also that model's name
                 return name
             raise InvalidConfig(
-                f"preparing {target} would replace your model {name!r}, which may come from another file or have been changed since; "
-                f"give {name} to use that model, or run `drlctl models add {target}`, perhaps with another --name"
+                f"preparing {target} would replace your model {name!r}, which may come from another"
+                f" file or have been changed since; give {name} to use that model, or run `drlctl"
+                f" models add {target}`, perhaps with another --name"
             )
         note(f"preparing {target} as the model {name}; later commands reuse it")
         with ProgressLine() as progress:
             add_model(target, ModelOptions(), progress)
+
     manifest = load_manifest(ensure_model(name))
     note(*manifest.warnings, *describe_assumptions(manifest))
     return name
 
 
 def resolve_models(targets: Iterable[str]) -> list[str]:
-    """`resolve_model` for each.  It also raises InvalidConfig if two would get the same name."""
+    """`resolve_model` for each. It also raises InvalidConfig if two would get the same name."""
     names = list(map(resolve_model, dict.fromkeys(targets)))
     if len(set(names)) < len(names):
-        raise InvalidConfig(f"each model needs a name of its own, got {names}; give one with `drlctl models add FILE --name NAME`")
+        raise InvalidConfig(
+            f"each model needs a name of its own, got {names}; give one with `drlctl models add"
+            " FILE --name NAME`"
+        )
     return names
 
 
-def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
+def compress_model(
+    name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress
+) -> tuple[Built, Built]:
     """The model before and after a variant is added, with measured memory.
 
-    Raises InvalidModel if the network's code has changed its predictions since the model was built, and like `add_variant` and `build_spec`.
+    Raises InvalidModel if the network's code has changed its predictions since the model was built,
+    and like `add_variant` and `build_spec`.
     """
     spec = add_variant(find_spec(name), variant, flops_share, new_name)
     check_name(spec.name)
@@ -208,12 +260,22 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     folder = build_spec(spec, progress=progress, earlier=earlier)
     inputs = load_examples(earlier, "test").inputs(0)
     full_variant = load_manifest(earlier).full_variant
-    if measure_deviation(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
+    if (
+        measure_deviation(
+            _run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)
+        ).relative
+        > TOLERANCE
+    ):
         shutil.rmtree(folder)
-        raise InvalidModel(f"the network of {name!r} gives other outputs than when it was built; add or build it again first")
+        raise InvalidModel(
+            f"the network of {name!r} gives other outputs than when it was built; add or build it"
+            " again first"
+        )
+
     after = report(folder, measure_memory=True)
     if variant not in after.variants:
         raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")
+
     register(spec, folder=folder)
     return report(earlier, measure_memory=True), after
 
@@ -226,7 +288,10 @@ def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
     """The figures of a built model, from its manifest and its predictions to the test split."""
     manifest = load_manifest(directory)
-    variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
+    variants = {
+        variant: _report_variant(directory, manifest, variant, measure_memory)
+        for variant in manifest.variants
+    }
     return Built(
         name=manifest.model,
         version=manifest.version,
@@ -244,7 +309,9 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
     )
 
 
-def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_memory: bool) -> VariantReport:
+def _report_variant(
+    directory: Path, manifest: Manifest, variant: str, measure_memory: bool
+) -> VariantReport:
     info = manifest.variants[variant]
     return VariantReport(
         accuracy=() if manifest.is_unlabelled else info.accuracy.get("test", ()),
@@ -262,12 +329,15 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
 def _evaluate_exits(directory: Path, manifest: Manifest, variant: str) -> Confidence:
     info = manifest.variants[variant]
     results = load_exit_results(directory, "test", variant)
-    taken = take_exits(results.entropies, info.exit_thresholds)  # [examples] the exit of each; `results.correct` is [exits, examples]
+    # [examples] the exit of each; `results.correct` is [exits, examples]
+    taken = take_exits(results.entropies, info.exit_thresholds)
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     full_s = sum(info.stage_reference_s) + info.head_reference_s[-1]
     return Confidence(
         thresholds=info.exit_thresholds,
         shares=tuple((np.bincount(taken, minlength=len(costs_s)) / len(taken)).tolist()),
-        accuracy=None if manifest.is_unlabelled else float(results.correct[taken, np.arange(len(taken))].mean()),
+        accuracy=None
+        if manifest.is_unlabelled
+        else float(results.correct[taken, np.arange(len(taken))].mean()),
         saved_fraction=float(1 - costs_s[taken].mean() / full_s),
     )

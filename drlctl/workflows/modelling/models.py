@@ -29,7 +29,10 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_models() -> list[Entry]:
-    """The trained models of the zoo by name, then the user's own.  A damaged one is left out with a warning."""
+    """The trained models of the zoo by name, then the user's own.
+
+    A damaged one is left out with a warning.
+    """
     entries = []
     for name in list_trained_names():
         try:
@@ -40,11 +43,12 @@ def list_models() -> list[Entry]:
 
 
 def show_model(name: str) -> Entry:
-    """One model.  Raises UnknownModel with the names of all models."""
+    """One model. Raises UnknownModel with the names of all models."""
     directory = find_model(name)
     if directory is None:
         spec = find_spec(name)
         return Entry(name=name, variants=spec.variants, spec=spec)
+
     manifest = load_manifest(directory)
     return Entry(
         name=name,

@@ -45,13 +45,17 @@ class Split(msgspec.Struct, frozen=True, kw_only=True):
 def split_network(target: str, shape: str, dtype: str, max_stages: int | None = None) -> Split:
     """Export an untrained network as for building, and find its cuts.
 
-    `target`: a model, an ONNX file, or `package.module:factory`, also in the current folder.  `shape`: "1x3x64x64", or
-    "1x16,mask=1x16:int64" for several inputs.  `max_stages`: default, those of the model.
-    Raises InvalidModel for a factory that makes no network, or none that can be built; MissingExtra for a factory without torch.
+    `target`: a model, an ONNX file, or `package.module:factory`, also in the current folder.
+    `shape`: "1x3x64x64", or "1x16,mask=1x16:int64" for several inputs. `max_stages`: default, those
+    of the model.
+    Raises InvalidModel for a factory that makes no network, or none that can be built; MissingExtra
+    for a factory without torch.
     """
     import_from_here()
     spec = _make_split_spec(target, shape, dtype)
-    inputs = make_converter(spec)(draw_examples(spec.inputs.values(), 1, np.random.default_rng(spec.fit.seed)).inputs(0))
+    inputs = make_converter(spec)(
+        draw_examples(spec.inputs.values(), 1, np.random.default_rng(spec.fit.seed)).inputs(0)
+    )
     if spec.graph is not None:
         model, _ = prepare_graph(spec, replace_maps(read_graph(Path(spec.graph))), inputs)
         num_parameters, _ = measure_graph(model)
@@ -59,27 +63,57 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
         with needs_extra("train", f"splitting {target}"):
             from drlctl.runtime.models.building.from_torch import export_network
             from drlctl.runtime.models.learn.trained_network import make_untrained_network
-        model, num_parameters, _ = export_network(spec, make_untrained_network(spec, 0, inputs), inputs)
+        model, num_parameters, _ = export_network(
+            spec, make_untrained_network(spec, 0, inputs), inputs
+        )
         model = prepare_graph(spec, model, inputs)[0] if spec.is_untouched else model
-    candidates, chosen = find_stages(model, spec.cuts, max_stages or max(spec.max_stages, len(model.graph.output)), inputs)
+
+    candidates, chosen = find_stages(
+        model, spec.cuts, max_stages or max(spec.max_stages, len(model.graph.output)), inputs
+    )
     ends = stage_at(model, chosen).exit_ends
     stages = {cut.position: number for number, cut in enumerate(chosen)}
-    cuts = tuple(_make_cut(candidate, candidates[-1].flops, stages.get(candidate.position), ends) for candidate in candidates)
-    return Split(target=target, input=spec.input, num_parameters=num_parameters, exit_ends=ends, cuts=cuts)
+    cuts = tuple(
+        _make_cut(candidate, candidates[-1].flops, stages.get(candidate.position), ends)
+        for candidate in candidates
+    )
+    return Split(
+        target=target, input=spec.input, num_parameters=num_parameters, exit_ends=ends, cuts=cuts
+    )
 
 
 def _make_split_spec(target: str, shape: str, dtype: str) -> ModelSpec:
     """The specification of a model without its data, or one for a factory or an ONNX file."""
     if ":" in target and not Path(target).is_file():
         first, further = parse_inputs(shape, dtype)
-        return ModelSpec(name="network", factory=target, input=first, further_inputs=further, variants=("fp32",))
+        return ModelSpec(
+            name="network", factory=target, input=first, further_inputs=further, variants=("fp32",)
+        )
+
     given, further = parse_inputs(shape, dtype) if shape else (None, {})
     if Path(target).is_file():
-        return add_spec(target, ModelOptions(name="network", shape=given.shape if given else (), further_inputs=further))
+        return add_spec(
+            target,
+            ModelOptions(
+                name="network", shape=given.shape if given else (), further_inputs=further
+            ),
+        )
+
     known = find_spec(target)
-    return replace(known, input=given or known.input, dataset=None, variants=("fp32",), flops_shares={}, other_models={})
+    return replace(
+        known,
+        input=given or known.input,
+        dataset=None,
+        variants=("fp32",),
+        flops_shares={},
+        other_models={},
+    )
 
 
-def _make_cut(candidate: CutPoint, total_flops: int, stages: int | None, exit_ends: tuple[int, ...]) -> Cut:
-    cut = Cut(**asdict(candidate), flops_fraction=candidate.flops / max(1, total_flops), stages=stages)
+def _make_cut(
+    candidate: CutPoint, total_flops: int, stages: int | None, exit_ends: tuple[int, ...]
+) -> Cut:
+    cut = Cut(
+        **asdict(candidate), flops_fraction=candidate.flops / max(1, total_flops), stages=stages
+    )
     return replace(cut, exits=tuple(exit for exit, end in enumerate(exit_ends) if end == stages))

@@ -1,8 +1,10 @@
 """Profiles of models in files: the user's own in profiles/, and those that come with drlctl.
 
-A profile has a model's measured times, sizes and accuracies on device, edge and cloud.  `find_pair` looks for a file that fits a scenario
-and the model's present build.  It returns a `ProfiledScenario`: the scenario and the profile, adapted to each other (envs/pairing.py).
-This module measures nothing; profiling.py does.  A model that is "only a table" has imported measurements, but no network.
+A profile has a model's measured times, sizes and accuracies on device, edge and cloud. `find_pair`
+looks for a file that fits a scenario and the model's present build. It returns a
+`ProfiledScenario`: the scenario and the profile, adapted to each other (envs/pairing.py). This
+module measures nothing; profiling.py does. A model that is "only a table" has imported
+measurements, but no network.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ def get_special_path(model: str, scenario: Scenario) -> Path:
 
 
 def choose_profile_path(model: str, scenario: Scenario) -> Path:
-    """The file for a new profile: the model's default file, or the scenario's special one if the default file is still valid."""
+    """The file for a new profile: the model's default file, or the scenario's special one if the
+    default file is still valid.
+    """
     path = get_profile_path(model)
     try:
         _check_model(load_profile(path))
@@ -41,12 +45,16 @@ def choose_profile_path(model: str, scenario: Scenario) -> Path:
     return get_special_path(model, scenario)
 
 
-def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> ProfiledScenario | None:
+def find_pair(
+    scenario: Scenario, model: str = "", path: Path | None = None
+) -> ProfiledScenario | None:
     """The scenario with a profile of `model` (default: the scenario's), from a file that exists.
 
-    With `path`, or if the scenario names one, it is this file, which also decides the model.  Otherwise it is the first that fits: the
-    user's own, then the shipped one; None if there is none.  Prints why others do not fit, stretched times, and steal time.
-    Raises InvalidProfile for a `path` that does not fit, and InvalidConfig for a scenario that cannot run with the model.
+    With `path`, or if the scenario names one, it is this file, which also decides the model.
+    Otherwise it is the first that fits: the user's own, then the shipped one; None if there is
+    none. Prints why others do not fit, stretched times, and steal time.
+    Raises InvalidProfile for a `path` that does not fit, and InvalidConfig for a scenario that
+    cannot run with the model.
     """
     if path is not None or scenario.profile:
         return _read(scenario, model, path or Path(scenario.profile))
@@ -56,11 +64,13 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
             name = f"the profile of {candidate.stem!r} that comes with drlctl"
         else:
             name = str(candidate)
+
         try:
             found = _read(scenario, model or scenario.model, candidate)
         except InvalidProfile as exc:
             note(f"{name} does not fit: {str(exc).partition('; ')[0]}")
             continue
+
         if shipped:
             note(f"using {name}; `drlctl profile` measures one on this host")
         return found
@@ -75,10 +85,13 @@ def _find_candidates(scenario: Scenario, model: str) -> Iterator[Path]:
 
 
 def _read(scenario: Scenario, model: str, path: Path) -> ProfiledScenario:
-    """The scenario with the profile in a file.  Raises InvalidProfile and InvalidConfig."""
+    """The scenario with the profile in a file. Raises InvalidProfile and InvalidConfig."""
     profile = load_profile(path)
     if model and profile.model != model:
-        raise InvalidProfile(f"{path} is the profile of model {profile.model!r}, but requests should use {model!r}; give only one of both")
+        raise InvalidProfile(
+            f"{path} is the profile of model {profile.model!r}, but requests should use {model!r};"
+            " give only one of both"
+        )
     _check_model(profile)
     found = pair(scenario, profile)
     note(*describe_stretch(scenario, found.scenario), *profile.describe_steal())
@@ -86,40 +99,53 @@ def _read(scenario: Scenario, model: str, path: Path) -> ProfiledScenario:
 
 
 def _check_model(profile: Profile) -> None:
-    """Raise InvalidProfile if the model has changed since the measurement: its version, exits, variants or examples.
+    """Raise InvalidProfile if the model has changed since the measurement: its version, exits,
+    variants or examples.
 
-    A missing model is built first, unless it is only a table.  A model that comes with drlctl is not built if the profile names no
-    version, or was measured on running nodes, whose version a new build may not have.
+    A missing model is built first, unless it is only a table. A model that comes with drlctl is not
+    built if the profile names no version, or was measured on running nodes, whose version a new
+    build may not have.
     """
     if profile.table:
         return
     try:
-        if profile.model in list_shipped_profiles() and (profile.of_running_nodes or not profile.model_version):
+        if profile.model in list_shipped_profiles() and (
+            profile.of_running_nodes or not profile.model_version
+        ):
             directory = find_model(profile.model)
         else:
             with ProgressLine() as progress:
                 directory = ensure_model(profile.model, progress=progress)
     except UnknownModel:  # built on another host; training needs only the profile
         return
+
     if directory is None:
         return
     manifest = load_manifest(directory)
     if profile.model_version not in ("", manifest.version):
         change = f"version {manifest.version} in place of {profile.model_version}"
-    elif manifest.exit_ends != profile.exit_ends or not profile.variants.keys() <= manifest.variants.keys():
+    elif (
+        manifest.exit_ends != profile.exit_ends
+        or not profile.variants.keys() <= manifest.variants.keys()
+    ):
         change = "other stages or variants"
     elif profile.model not in list_shipped_profiles() and not _has_results_of(profile, directory):
         change = "other results on its examples"
     else:
         return
+
     raise InvalidProfile(
-        f"model {profile.model!r} was built again after this measurement, with {change};"
-        f" measure it again with `drlctl profile --model {profile.model}`, or add the measured build with `drlctl models add FOLDER`"
+        f"model {profile.model!r} was built again after this measurement, with {change}; measure it"
+        f" again with `drlctl profile --model {profile.model}`, or add the measured build with"
+        " `drlctl models add FOLDER`"
     )
 
 
 def _has_results_of(profile: Profile, directory: Path) -> bool:
-    """Whether the same examples are right in the profile and in the model's folder.  The examples are no part of the version."""
+    """Whether the same examples are right in the profile and in the model's folder.
+
+    The examples are no part of the version.
+    """
     return all(
         correct == write_bits(load_sample_results(directory, split, variant).correct)
         for variant, info in profile.variants.items()

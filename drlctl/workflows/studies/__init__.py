@@ -1,1 +1,3 @@
-"""Run the studies that need other workflows: `techniques` needs a profile, and `levels` training jobs."""
+"""Run the studies that need other workflows: `techniques` needs a profile, and `levels` training
+jobs.
+"""

@@ -1,14 +1,20 @@
-"""Fit a scenario to one model of a site: a scenario and a profile with which the simulator imitates the site's machines, links and load.
+"""Fit a scenario to one model of a site: a scenario and a profile with which the simulator imitates
+the site's machines, links and load.
 
-`drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_scenario`, which has these steps:
+`drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_scenario`, which has these
+steps:
 
-1. Read the present release, the site's configuration, and the requests that the controller has recorded.
-2. Choose the devices to simulate, and replay their arrivals.  With too few requests, let the devices send probes instead.
-3. Fit the profile to the requests of the usual device, which is the one with the median speed (profiles/site_profile.py).
+1. Read the present release, the site's configuration, and the requests that the controller has
+   recorded.
+2. Choose the devices to simulate, and replay their arrivals. With too few requests, let the devices
+   send probes instead.
+3. Fit the profile to the requests of the usual device, which is the one with the median speed
+   (profiles/site_profile.py).
 4. Replay the nodes and links (profiles/recorded_scenario.py).
 5. Add the work of other models and devices as background load.
 
-A `Timeline` has the recorded requests of one device to one model.  A `ProfiledScenario` is a scenario.
+A `Timeline` has the recorded requests of one device to one model. A `ProfiledScenario` is a
+scenario.
 """
 
 from __future__ import annotations
@@ -53,19 +59,27 @@ from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_site_scenario
-from drlctl.workflows.profiles.recorded_scenario import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
+from drlctl.workflows.profiles.recorded_scenario import (
+    Timeline,
+    leave_out_reuse,
+    replay_arrivals,
+    replay_topology,
+    trace_uplink,
+)
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 
 MOST_REQUESTS = 10_000
 """About what the recorder keeps of a device."""
 FEWEST_REQUESTS = 100
-"""Fewest requests of all devices together.  They give the mean arrival rate to about a tenth."""
+"""Fewest requests of all devices together. They give the mean arrival rate to about a tenth."""
 FEWEST_OF_DEVICE = 20
 """A device is simulated only if it reached an edge at so many of its recorded requests."""
 STALE_S = 24 * 3600.0
 """A device does not count if its last request is so much older than that of another."""
 QUIET_FACTOR = 10
-"""A device whose requests are this many times rarer than usual counts only as load, because an episode gives all devices equally many."""
+"""A device whose requests are this many times rarer than usual counts only as load, because an
+episode gives all devices equally many.
+"""
 LARGEST_LOAD = 3.0
 """The load of others counts as at most this many times the capacity of the edge."""
 NUM_PROBES = 12
@@ -88,57 +102,93 @@ class MeasuredSite(NamedTuple):
     notices: Sequence[str]
     """What was found and what is left out, a line each."""
     scratch: Path
-    """The folder with the scenario's traces, which ends with this process.  `keep_scenario` copies them."""
+    """The folder with the scenario's traces, which ends with this process.
+
+    `keep_scenario` copies them.
+    """
     job: JobConfig
-    """The configuration's [job].  `pair` has no job."""
+    """The configuration's [job]. `pair` has no job."""
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
         """The bundle's decisions that keep to the site's limits on privacy and losses."""
         allowed = set(list_allowed_decisions(self.pair.profile, self.pair.scenario))
-        return [decision for decision in bundle.manifest.cost_model.decisions if decision in allowed]
+        return [
+            decision for decision in bundle.manifest.cost_model.decisions if decision in allowed
+        ]
 
     def fit_bundle(self, bundle: Bundle) -> Bundle:
-        """Fit a bundle as a device would: keep the allowed choices, and follow the speeds of the nodes.  Raises InvalidBundle."""
+        """Fit a bundle as a device would: keep the allowed choices, and follow the speeds of the
+        nodes.
+
+        Raises InvalidBundle.
+        """
         scenario, profile = self.pair
         bundle.check_model(scenario)
         bundle.check_version(profile.model_version)
         decisions = self.keep_allowed(bundle)
         measured = zip(TIERS, profile.speeds or (), strict=True)
-        speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
-        fitted = bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
-        return replace(fitted, manifest=replace(fitted.manifest, action_set_digest=hash_decisions(decisions)))
+        speeds = {
+            tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured
+        }
+        fitted = bundle.replace_cost_model(
+            fit_to_speeds(bundle.manifest.cost_model.restrict(decisions), speeds)
+        )
+        return replace(
+            fitted, manifest=replace(fitted.manifest, action_set_digest=hash_decisions(decisions))
+        )
 
     @property
     def live_profile(self) -> Profile:
-        """The profile for requests that carry the model's examples, which no application has to prepare first."""
+        """The profile for requests that carry the model's examples, which no application has to
+        prepare first.
+        """
         profile = self.pair.profile
         base_s = min(profile.overheads.base_s, self.reference.overheads.base_s)
         profile = replace(profile, overheads=replace(profile.overheads, base_s=base_s))
         if self.reference.files is None or profile.speeds is None:
             return profile
-        decoding = {tier: speed.decoding for tier, speed in zip(profile.machines, profile.speeds, strict=True)}
+        decoding = {
+            tier: speed.decoding
+            for tier, speed in zip(profile.machines, profile.speeds, strict=True)
+        }
         return replace(profile, files=self.reference.files.scale_times(decoding))
 
 
-def fit_site_scenario(site: Path, model: str = "", settings: Sequence[str] | None = None, *, only_connected: bool = False) -> MeasuredSite:
-    """Fit a scenario to the recorded requests for a model, by default the site's first.  With too few requests, the devices send probes.
+def fit_site_scenario(
+    site: Path,
+    model: str = "",
+    settings: Sequence[str] | None = None,
+    *,
+    only_connected: bool = False,
+) -> MeasuredSite:
+    """Fit a scenario to the recorded requests for a model, by default the site's first.
 
-    `settings` change that scenario, as in `override_settings`.  `only_connected`: leave out the devices that do not answer now.
-    Raises InvalidRelease without a site, InvalidInput for another model or if no device can be used, InvalidConfig and SystemFailure.
+    With too few requests, the devices send probes.
+
+    `settings` change that scenario, as in `override_settings`. `only_connected`: leave out the
+    devices that do not answer now.
+    Raises InvalidRelease without a site, InvalidInput for another model or if no device can be
+    used, InvalidConfig and SystemFailure.
     """
     releases = ReleaseFolder(site)
     if not (number := releases.find_present()):
-        raise InvalidRelease(f"{site} is no site with a release: run this on the controller's host, or name the site's folder after --site")
+        raise InvalidRelease(
+            f"{site} is no site with a release: run this on the controller's host, or name the"
+            " site's folder after --site"
+        )
     release = releases.read(number).release
     released = next((one for one in release.models if model in ("", one.model)), None)
     if released is None:
-        raise InvalidInput(describe_unknown_name("model of the site", model, list(release.versions)))
+        raise InvalidInput(
+            describe_unknown_name("model of the site", model, list(release.versions))
+        )
     model_dir = releases.get_model_dir(released)
     described = read_site_scenario(site)
     wanted = override_settings(described, settings)
     reference = measure_reference(model_dir, wanted, release.policies[released.model].policy_spec)
     scenario = replace(
-        leave_out_reuse(restrict_to_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
+        leave_out_reuse(restrict_to_profile(wanted, reference)),
+        background=replace(wanted.background, variant=reference.full_variant),
     )
     machines = read_members(site).machines
     device_names = [machine.name for machine in machines if machine.tier == "device"]
@@ -147,33 +197,72 @@ def fit_site_scenario(site: Path, model: str = "", settings: Sequence[str] | Non
     scratch = Path(tempfile.mkdtemp(prefix="drlctl-"))
     atexit.register(shutil.rmtree, scratch, ignore_errors=True)
 
-    devices = [one for one in recorded if one.name in device_names and one.requests[0].observation.model == released.model]
+    devices = [
+        one
+        for one in recorded
+        if one.name in device_names and one.requests[0].observation.model == released.model
+    ]
     if only_connected:
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
     if devices := _choose_devices(devices, notices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
     else:
-        notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
-        usable = [name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
+        notices.append(
+            f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version"
+            " are recorded"
+        )
+        usable = [
+            name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)
+        ]
         if not usable:
-            raise InvalidInput("; ".join(["no device can be measured: let a device and an edge join, and see `drlctl status`", *notices]))
-        devices = [_probe(site, name, ProfiledScenario(scenario, reference), model_dir) for name in usable]
+            raise InvalidInput(
+                "; ".join(
+                    [
+                        (
+                            "no device can be measured: let a device and an edge join, and see"
+                            " `drlctl status`"
+                        ),
+                        *notices,
+                    ]
+                )
+            )
+        devices = [
+            _probe(site, name, ProfiledScenario(scenario, reference), model_dir) for name in usable
+        ]
 
     usual = sorted(devices, key=lambda one: one.find_slowdown("device"))[len(devices) // 2]
-    profile = fit_to_requests(complete_reference(reference, model_dir, None), scenario, usual.requests)
+    profile = fit_to_requests(
+        complete_reference(reference, model_dir, None), scenario, usual.requests
+    )
     profile = replace(profile, speed_trace=trace_speeds(profile, scenario, usual))
     if profile.speeds and (absent := profile.speeds[0].absent):
-        notices.append(f"the device's time is a placeholder for {', '.join(absent)}, for which it has too little memory")
+        notices.append(
+            f"the device's time is a placeholder for {', '.join(absent)}, for which it has too"
+            " little memory"
+        )
     clouds = [machine.name for machine in machines if machine.tier == "cloud"]
     if not profile.has_cloud:
         scenario = replace(scenario, topology=replace(scenario.topology, cloud_uplink=None))
-    scenario = replace(scenario, topology=replay_topology(scenario.topology, devices, usual, clouds, scratch))
-    load = _estimate_other_load(recorded, devices, len(device_names)) / profile.machines["edge"].cores.number
-    if len(device_names) == 1:  # with one device, the load that the edge reports of others is in no record, so it is not counted twice
-        load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
-    # The user's settings apply once more, so that they override what was fitted.  The scenario has no job, so its keys are left out.
+    scenario = replace(
+        scenario, topology=replay_topology(scenario.topology, devices, usual, clouds, scratch)
+    )
+    load = (
+        _estimate_other_load(recorded, devices, len(device_names))
+        / profile.machines["edge"].cores.number
+    )
+    # With one device, the load that the edge reports of others is in no record, so it is not
+    # counted twice.
+    if len(device_names) == 1:
+        load += fmean(
+            min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests
+        )
+    # The user's settings apply once more, so that they override what was fitted. The scenario has
+    # no job, so its keys are left out.
     without_job = [setting for setting in settings or () if not setting.startswith("job")]
-    scenario = override_settings(replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))), without_job)
+    scenario = override_settings(
+        replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))),
+        without_job,
+    )
     if leave_out_reuse(described) != described:
         notices.append("caches and frame filters are left out: every request is computed")
     notices[:0] = _describe(scenario, profile, devices, load)
@@ -191,7 +280,10 @@ def fit_site_scenario(site: Path, model: str = "", settings: Sequence[str] | Non
 
 
 def read_timelines(site: Path) -> list[Timeline]:
-    """The recent requests of each device to each model, in its released version.  Raises InvalidRelease and OSError."""
+    """The recent requests of each device to each model, in its released version.
+
+    Raises InvalidRelease and OSError.
+    """
     releases = ReleaseFolder(site)
     timelines = []
     for model, version in releases.read(releases.find_present()).release.versions.items():
@@ -208,21 +300,33 @@ def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Ti
 
     def has_choice(request: Recorded) -> bool:
         """Whether the device could have offloaded: it reached an edge, and knew the speeds of both."""
-        return request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
+        return (
+            request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
+        )
 
     devices = [one for one in recorded if sum(map(has_choice, one.requests)) >= FEWEST_OF_DEVICE]
     if sum(len(one.requests) for one in devices) < FEWEST_REQUESTS:
         return []
-    gaps_s = {one: fmean(sorted(one.gaps_s)[:-1]) for one in devices}  # one pause does not make a device quiet
+    # One pause does not make a device quiet.
+    gaps_s = {one: fmean(sorted(one.gaps_s)[:-1]) for one in devices}
     chosen = [one for one in devices if gaps_s[one] <= QUIET_FACTOR * median_low(gaps_s.values())]
-    notices += [f"left out: device {one.name} has too few requests, and counts only as load" for one in recorded if one not in chosen]
+    notices += [
+        f"left out: device {one.name} has too few requests, and counts only as load"
+        for one in recorded
+        if one not in chosen
+    ]
     return sorted(chosen, key=lambda one: one.name)
 
 
 def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
-    """Whether a device answers, and knows its own speed and that of an edge.  If not, `notices` gets the reason."""
+    """Whether a device answers, and knows its own speed and that of an edge.
+
+    If not, `notices` gets the reason.
+    """
     try:
-        if {"device", "edge"} <= read_reported_speeds(ask_status(site, device).telemetry, "").keys():
+        if {"device", "edge"} <= read_reported_speeds(
+            ask_status(site, device).telemetry, ""
+        ).keys():
             return True
         notices.append(f"left out: device {device} reaches no edge")
     except SystemFailure as exc:
@@ -231,11 +335,19 @@ def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
 
 
 def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) -> Timeline:
-    """Let a device send a light load to each tier that it reaches and may use.  The controller records none of it."""
+    """Let a device send a light load to each tier that it reaches and may use.
+
+    The controller records none of it.
+    """
     scenario, reference = described
     nodes = ask_status(site, name).telemetry
     speeds = read_reported_speeds(nodes, reference.model_version)
-    record = partial(Recorded, device=name, speeds=speeds, memory_bytes={node.tier: node.memory_bytes for node in nodes})
+    record = partial(
+        Recorded,
+        device=name,
+        speeds=speeds,
+        memory_bytes={node.tier: node.memory_bytes for node in nodes},
+    )
     slowest_s = reference.host_full_model_s * max(one.speed.slowdown for one in speeds.values())
     rate_per_s = 1 / (0.1 + 2 * slowest_s)
     light = replace(
@@ -247,13 +359,26 @@ def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) 
         soft_slo=False,
     )
     allowed = list_allowed_decisions(reference, scenario)
-    # The list has the whole model on device, edge and cloud.  `speeds` has only the tiers that the device reaches.
-    decisions = [decision for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)] if decision in allowed]
+
+    # The list has the whole model on device, edge and cloud. `speeds` has only the tiers that the
+    # device reaches.
+    decisions = [
+        decision
+        for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)]
+        if decision in allowed
+    ]
     if reference.full_variant in speeds["device"].speed.absent:
         decisions = [decision for decision in decisions if decision.cuts[0] == 0]
+
     requests = []
     with contextlib.closing(
-        SiteDevice(site, name, ProfiledScenario(replace(scenario, workload=light), reference), model_dir, decisions)
+        SiteDevice(
+            site,
+            name,
+            ProfiledScenario(replace(scenario, workload=light), reference),
+            model_dir,
+            decisions,
+        )
     ) as device:
         for decision in decisions:
             began_at_s = time.time()
@@ -262,44 +387,72 @@ def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) 
                 if (choice := episode.choices.get(outcome.request_id)) is not None:
                     seen = choice.observation
                     requests.append(
-                        record(at_s=began_at_s + seen.at_s, observation=seen, ended=summarise_outcome(seen.request_id, outcome))
+                        record(
+                            at_s=began_at_s + seen.at_s,
+                            observation=seen,
+                            ended=summarise_outcome(seen.request_id, outcome),
+                        )
                     )
+
     if sum(request.observation.nodes[1].reachable for request in requests) < 2:
-        raise SystemFailure(f"device {name} was too busy to be measured, or has lost its edge; see `drlctl status`, and try again")
+        raise SystemFailure(
+            f"device {name} was too busy to be measured, or has lost its edge; see `drlctl status`,"
+            " and try again"
+        )
     return Timeline(requests)
 
 
-def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timeline], num_devices: int) -> float:
-    """Cores of edges that other models and devices keep busy.  Devices beyond the recorder's limit count like the recorded ones."""
+def _estimate_other_load(
+    recorded: Sequence[Timeline], simulated: Sequence[Timeline], num_devices: int
+) -> float:
+    """Cores of edges that other models and devices keep busy.
+
+    Devices beyond the recorder's limit count like the recorded ones.
+    """
     num_unrecorded = max(0, num_devices - MAX_RECORDED_DEVICES)
     load = 0.0
     for one in recorded:
-        weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES  # its own load, and its share of the unrecorded devices
+        # Its own load, and its share of the unrecorded devices.
+        weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES
         # `busy_s[1]` is a request's computing time on the edge.
-        load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.gaps_s.sum())
+        load += (
+            weight
+            * sum(request.ended.busy_s[1] for request in one.requests)
+            / float(one.gaps_s.sum())
+        )
     return load
 
 
-def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline], load: float) -> list[str]:
+def _describe(
+    scenario: Scenario, profile: Profile, devices: Sequence[Timeline], load: float
+) -> list[str]:
     workload = scenario.workload
-    lines = [f"{profile.model} on {len(devices)} device(s) and {scenario.topology.num_edges} edge(s)"]
+    lines = [
+        f"{profile.model} on {len(devices)} device(s) and {scenario.topology.num_edges} edge(s)"
+    ]
     lines += derive_hardware(scenario, profile).describe()
     for device in devices:
         if workload.arrivals and (link := trace_uplink([device])):
             lines.append(
-                f"{device.name}: {len(device.requests)} recorded requests, {1 / device.gaps_s.mean():.3g} a second;"
+                f"{device.name}: {len(device.requests)} recorded requests,"
+                f" {1 / device.gaps_s.mean():.3g} a second;"
                 f" {fmean(one.ended.status == 'ok' for one in device.requests):.1%} on time;"
                 f" without a server for {link.outage_share:.1%} of the time"
             )
+
     lines.append(
-        f"load: {compute_mean_rate_per_s(workload):.3g} requests/s of {profile.input_bytes / 1e3:,.1f} kB;"
-        f" deadline {workload.deadline_s:g} s;"
-        f" other models and devices use {load:.0%} of an edge"
+        f"load: {compute_mean_rate_per_s(workload):.3g} requests/s of"
+        f" {profile.input_bytes / 1e3:,.1f} kB; deadline {workload.deadline_s:g} s; other models"
+        f" and devices use {load:.0%} of an edge"
     )
     return lines
 
 
 def tune_heuristic(name: str, site: Path, model: str) -> str:
-    """Tune a rule in the scenario of a site's model, and return the text by which a release names it.  Raises as `fit_site_scenario`."""
+    """Tune a rule in the scenario of a site's model, and return the text by which a release names
+    it.
+
+    Raises as `fit_site_scenario`.
+    """
     scenario, profile = fit_site_scenario(site, model).pair
     return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))

@@ -1,7 +1,8 @@
-"""Train a policy with one seed or several, as `drlctl train` does, and manage the folders of the results.
+"""Train a policy with one seed or several, as `drlctl train` does, and manage the folders of the
+results.
 
-`train_seeds` makes a `Part` of each seed: a name, the `Training` and a folder.  `spread` runs `train_part` for each, on this host or,
-if `ray` has the address of a Ray cluster, there.
+`train_seeds` makes a `Part` of each seed: a name, the `Training` and a folder. `spread` runs
+`train_part` for each, on this host or, if `ray` has the address of a Ray cluster, there.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from drlctl.workflows.spread import Part, spread
 
 
 class Training(msgspec.Struct, frozen=True, kw_only=True):
-    """The arguments of a training.  `drlctl.agents.training.train` explains them."""
+    """The arguments of a training. `drlctl.agents.training.train` explains them."""
 
     scenario: Scenario
     profile: Profile
@@ -51,12 +52,17 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def train_part(part: Part, progress: Progress) -> Trained:
-    """Train in the part's folder, from its last checkpoint if there is one.  Raises what `train` raises."""
+    """Train in the part's folder, from its last checkpoint if there is one.
+
+    Raises what `train` raises.
+    """
     training = part.argument
     folder = part.folder
     assert isinstance(training, Training)
     assert folder is not None, "a training needs a folder"
-    result = train(**msgspec.structs.asdict(training), out_dir=folder, progress=progress, resume=True)
+    result = train(
+        **msgspec.structs.asdict(training), out_dir=folder, progress=progress, resume=True
+    )
     return Trained(
         seed=training.seed,
         bundle=str(folder / BUNDLE_NAME),
@@ -66,8 +72,13 @@ def train_part(part: Part, progress: Progress) -> Trained:
     )
 
 
-def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, progress: Progress) -> list[Trained]:
-    """Train once with each seed.  Several seeds get the folders seed-0, seed-1, ... in `out`.  Raises what `spread` raises."""
+def train_seeds(
+    training: Training, seeds: Sequence[int], out: Path, ray: str, progress: Progress
+) -> list[Trained]:
+    """Train once with each seed.
+
+    Several seeds get the folders seed-0, seed-1, ... in `out`. Raises what `spread` raises.
+    """
     trainings = [replace(training, seed=seed) for seed in seeds]
     parts = [Part(f"seed {one.seed}", one, out / f"seed-{one.seed}") for one in trainings]
     if len(trainings) == 1:
@@ -100,7 +111,11 @@ def tabulate_seeds(results: Sequence[Trained]) -> Grid:
 
 def has_result(out: Path) -> bool:
     """Whether the folder has the result of a training, of one seed or several."""
-    return any((folder / name).exists() for folder in (out, *out.glob("seed-*")) for name in (BUNDLE_NAME, RUN_NAME))
+    return any(
+        (folder / name).exists()
+        for folder in (out, *out.glob("seed-*"))
+        for name in (BUNDLE_NAME, RUN_NAME)
+    )
 
 
 def find_free_folder(out: Path) -> Path:
@@ -114,7 +129,7 @@ def find_free_folder(out: Path) -> Path:
 
 
 def forget_checkpoints(out: Path) -> None:
-    """Let trainings in this folder begin anew.  Their bundles stay until there are new ones."""
+    """Let trainings in this folder begin anew. Their bundles stay until there are new ones."""
     for name in (CHECKPOINT_NAME, TAUS_NAME):
         for path in (out / name, *out.glob(f"seed-*/{name}")):
             path.unlink(missing_ok=True)

@@ -1,6 +1,8 @@
-"""Decide whether `drlctl train --site` offers its new policy for a release: it must clearly cost less than the policy in use.
+"""Decide whether `drlctl train --site` offers its new policy for a release: it must clearly cost
+less than the policy in use.
 
-Both policies run on the same new simulated episodes: first with the site's recorded links and loads, then with varied ones.
+Both policies run on the same new simulated episodes: first with the site's recorded links and
+loads, then with varied ones.
 """
 
 from __future__ import annotations
@@ -22,23 +24,28 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.workflows.training.measured_site import MeasuredSite
 
 FIRST_SEED = 950_000
-"""The first seed of the comparison.  No episode from this seed on has helped to tune or to choose the policy."""
+"""The first seed of the comparison.
+
+No episode from this seed on has helped to tune or to choose the policy.
+"""
 NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
 """Numbers of episodes in the compiled and in the event-driven simulator."""
 
 
 def may_offer(site: MeasuredSite, path: Path) -> bool:
-    """Whether the bundle in `path` may be released.  Prints the costs.  Raises OSError.
+    """Whether the bundle in `path` may be released. Prints the costs. Raises OSError.
 
-    It may if it clearly costs less in the first comparison and not clearly more in the second, or if the site runs a custom policy.
-    Any other bundle that decides tau is offered too if the site runs a network: `path` is then overwritten with the released network
-    for requests and the new one for tau.
+    It may if it clearly costs less in the first comparison and not clearly more in the second, or
+    if the site runs a custom policy. Any other bundle that decides tau is offered too if the site
+    runs a network: `path` is then overwritten with the released network for requests and the new
+    one for tau.
     """
     profile = site.pair.profile
     scenario = fix_prices(*site.pair)
     trained = load_bundle(path)
     offered, released = (
-        ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle for bundle in (trained, site.policy.bundle)
+        ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle
+        for bundle in (trained, site.policy.bundle)
     )
     in_use: Heuristic | BundlePolicy = BundlePolicy(released)
     if policy_spec := site.policy.policy_spec:
@@ -47,21 +54,43 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         else:
             rule = None
         if not isinstance(rule, Heuristic):
-            note(f"the site runs {policy_spec}; only `drlctl evaluate --site` and a release's canary can compare with that")
+            note(
+                f"the site runs {policy_spec}; only `drlctl evaluate --site` and a release's canary"
+                " can compare with that"
+            )
             return True
         in_use = rule
+
     policies = BundlePolicy(offered), in_use
-    decisions = tuple(dict.fromkeys(decision for policy in policies for decision in policy.decisions))
-    num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
+    decisions = tuple(
+        dict.fromkeys(decision for policy in policies for decision in policy.decisions)
+    )
+    num_episodes = scenario.scale_episodes(
+        NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES
+    )
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
     is_better = True
-    for name, profiled in {"on the recorded traffic": recorded, "with other links and loads": recorded.make_varied()}.items():
+    for name, profiled in {
+        "on the recorded traffic": recorded,
+        "with other links and loads": recorded.make_varied(),
+    }.items():
         new, old = map(profiled.evaluate_policy, policies)
-        note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
-        is_better &= is_clearly_less(new, old) if profiled is recorded else not is_clearly_less(old, new)
+        note(
+            f"{name}, the trained policy costs {new.mean():.4f}, and the one in use"
+            f" {old.mean():.4f}"
+        )
+        is_better &= (
+            is_clearly_less(new, old) if profiled is recorded else not is_clearly_less(old, new)
+        )
+
     if not is_better and trained.manifest.tau_network is not None and not policy_spec:
         note("the bundle keeps the released network for requests, and has the new one for tau")
         merged = site.policy.bundle.take_tau_network(trained)
-        save_bundle(replace(merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)), path)
+        save_bundle(
+            replace(
+                merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)
+            ),
+            path,
+        )
         return True
     return is_better

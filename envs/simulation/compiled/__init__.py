@@ -1,9 +1,12 @@
-"""The compiled simulator: an event loop for devices, their edges and a cloud, which numba compiles. It runs N environments in turn.
+"""The compiled simulator: an event loop for devices, their edges and a cloud, which numba compiles.
+
+It runs N environments in turn.
 
     simulator.py --> episode_batch.py --> loop.py --> device.py --> dispatcher.py --> pipeline.py --> hops.py, workers.py --> state.py
                                                   --> servers.py ------------------->
 
-From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports numba. TCP, link estimates, heartbeats
-and the rules of runtime/core/latency.py are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants,
-batches, circuit breakers and late work.
+From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports
+numba. TCP, link estimates, heartbeats and the rules of runtime/core/latency.py are the functions of
+the nodes themselves. The rest follows runtime/node, without caches, tenants, batches, circuit
+breakers and late work.
 """

@@ -1,17 +1,28 @@
-"""The attempts of requests in the compiled simulator: their slots, the lists that they are in, and their sizes and durations.
+"""The attempts of requests in the compiled simulator: their slots, the lists that they are in, and
+their sizes and durations.
 
-The device's attempts of a request are a list from `first_attempt` on, linked by `sibling`. A server makes one attempt for each Work,
-which the sender's attempt has as `upstream`. All of them are freed together with their request.
+The device's attempts of a request are a list from `first_attempt` on, linked by `sibling`. A server
+makes one attempt for each Work, which the sender's attempt has as `upstream`. All of them are freed
+together with their request.
 """
 
 from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled.state import DEVICE, NEW, NONE, SimState, SimulatedAttempt, SimulatedRequest
+from drlctl.envs.simulation.compiled.state import (
+    DEVICE,
+    NEW,
+    NONE,
+    SimState,
+    SimulatedAttempt,
+    SimulatedRequest,
+)
 
 
-def allocate(sim: SimState, request: SimulatedRequest, node: int, path: int, hop: int) -> SimulatedAttempt:
+def allocate(
+    sim: SimState, request: SimulatedRequest, node: int, path: int, hop: int
+) -> SimulatedAttempt:
     """A new attempt of a request on a node."""
     env = sim.env
     place = env.first_free_attempt
@@ -20,6 +31,7 @@ def allocate(sim: SimState, request: SimulatedRequest, node: int, path: int, hop
         env.num_attempts += 1
     else:
         env.first_free_attempt = sim.attempts[place].following
+
     attempt = sim.attempts[place]
     attempt.place = place
     attempt.request = request.place
@@ -63,7 +75,10 @@ def find(sim: SimState, place: int, state: int) -> int:
 
 
 def append(sim: SimState, first: int, attempt: SimulatedAttempt) -> int:
-    """Append an attempt to the list that begins at `first` and is linked by `following`. Returns the list's new beginning."""
+    """Append an attempt to the list that begins at `first` and is linked by `following`.
+
+    Returns the list's new beginning.
+    """
     attempt.following = NONE
     if first == NONE:
         return attempt.place
@@ -93,24 +108,32 @@ def get_top(sim: SimState, attempt: SimulatedAttempt) -> int:
 def count_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
     """The true size of an attempt's Work on the UPLINK or the WAN."""
     demand = sim.demands[attempt.path]
-    return int(demand.sent_bytes[link] + demand.sent_bytes_per_byte[link] * attempt.more_bytes + 0.5)
+    return int(
+        demand.sent_bytes[link] + demand.sent_bytes_per_byte[link] * attempt.more_bytes + 0.5
+    )
 
 
 def compute_work_s(sim: SimState, attempt: SimulatedAttempt) -> float:
     """The true duration of an attempt's job, if it is alone on its node."""
     demand = sim.demands[attempt.path]
-    usual_s = demand.work_s[attempt.tier] + demand.work_s_per_byte[attempt.tier] * attempt.more_bytes
+    usual_s = (
+        demand.work_s[attempt.tier] + demand.work_s_per_byte[attempt.tier] * attempt.more_bytes
+    )
     return sim.nodes[attempt.node].time_factor * usual_s
 
 
 def expect_work_s(sim: SimState, attempt: SimulatedAttempt) -> float:
     """The duration that a node expects of an attempt's job, at slowdown 1."""
     demand = sim.demands[attempt.path]
-    decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(sim, attempt.tier, attempt.more_bytes)
+    decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(
+        sim, attempt.tier, attempt.more_bytes
+    )
     return sim.nodes[attempt.node].time_factor * (demand.reference_s[attempt.tier] + decode_s)
 
 
 def estimate_decode_s(sim: SimState, tier: int, more_bytes: float) -> float:
-    """The time in which a tier's usual machine decodes an image file that is `more_bytes` larger than the mean."""
+    """The time in which a tier's usual machine decodes an image file that is `more_bytes` larger
+    than the mean.
+    """
     constants = sim.env.constants
     return constants.decode_s[tier] + constants.decode_s_per_byte[tier] * more_bytes

@@ -1,4 +1,6 @@
-"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside
+the code, or in the user's cache.
+"""
 
 from __future__ import annotations
 
@@ -40,19 +42,43 @@ log = logging.getLogger(__name__)
 MODULES = (
     *(loop, device, servers, observation, routing, dispatcher, failover, pipeline, estimator),
     *(local_steps, hops, workers, events, attempts, state),
-    *(accounts, admission, congestion, contention, heartbeat, latency, link_estimate, radio, rate_filter, routes, tcp_model, trends),
+    *(
+        accounts,
+        admission,
+        congestion,
+        contention,
+        heartbeat,
+        latency,
+        link_estimate,
+        radio,
+        rate_filter,
+        routes,
+        tcp_model,
+        trends,
+    ),
 )
-"""Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
+"""Compiled code may call the functions of these modules.
+
+Those that it calls must allocate nothing, and take no keyword-only arguments.
+"""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
-"""numba's options. Without reference counting and division checks, the loop compiles and runs several times as fast."""
+"""numba's options.
+
+Without reference counting and division checks, the loop compiles and runs several times as fast.
+"""
 SPECIAL: dict[object, dict[str, Any]] = {
     loop.get_sim: {"inline": "always"},
     hops.get_rates: {"_nrt": True},
     hops.get_transfers: {"_nrt": True},
 }
-"""Functions that need other options, because they return a tuple with a record, or a part of an array."""
+"""Functions that need other options, because they return a tuple with a record, or a part of an
+array.
+"""
 NOT_INLINED = (estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe)
-"""Long functions with several callers. Copies of them would lengthen the compilation by more than they save."""
+"""Long functions with several callers.
+
+Copies of them would lengthen the compilation by more than they save.
+"""
 
 
 class CompiledLoop(NamedTuple):
@@ -65,17 +91,26 @@ class CompiledLoop(NamedTuple):
 
 @cache
 def compile_loop() -> CompiledLoop:
-    """The entry points of the event loop. Each is compiled or loaded at its first call. Raises ImportError without numba."""
+    """The entry points of the event loop.
+
+    Each is compiled or loaded at its first call. Raises ImportError without numba.
+    """
     from numba.extending import register_jitable
 
     from drlctl.envs.simulation.compiled.helper_pipeline import HelperPipeline
 
-    for module in MODULES:  # without inlining, each call copies the Simulation state, and the loop takes twice as long
+    # Without inlining, each call copies the Simulation state, and the loop takes twice as long.
+    for module in MODULES:
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
                 is_inlined = module is not accounts and function not in NOT_INLINED
                 options = OPTIONS | SPECIAL.get(function, {})
-                register_jitable(pipeline_class=HelperPipeline, no_cfunc_wrapper=True, forceinline=is_inlined, **options)(function)
+                register_jitable(
+                    pipeline_class=HelperPipeline,
+                    no_cfunc_wrapper=True,
+                    forceinline=is_inlined,
+                    **options,
+                )(function)
     digest = _hash_sources()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 
@@ -95,11 +130,15 @@ def _compile(function: FunctionType, digest: str) -> Any:
     try:
         compiled = numba.njit(cache=True, **OPTIONS)(named)
     except RuntimeError as exc:
-        log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
+        log.debug(
+            "each process compiles the simulator, because numba has no folder for it: %s", exc
+        )
         return numba.njit(**OPTIONS)(function)
     named.__code__ = function.__code__  # so that compilation errors show the real location
 
-    if function is loop.advance_all and not any(Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")):
+    if function is loop.advance_all and not any(
+        Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")
+    ):
         log.warning("compiling the simulator, which takes one or two minutes and happens once")
     return compiled
 
@@ -110,7 +149,15 @@ def _hash_sources() -> str:
     digest.update(dump_code(Path(__file__).with_name("helper_pipeline.py")))
     for module in MODULES:
         digest.update(dump_code(Path(inspect.getfile(module))))
-        digest.update(repr([(name, value) for name, value in vars(module).items() if isinstance(value, int | float)]).encode())
+        digest.update(
+            repr(
+                [
+                    (name, value)
+                    for name, value in vars(module).items()
+                    if isinstance(value, int | float)
+                ]
+            ).encode()
+        )
     return digest.hexdigest()[:12]
 
 

@@ -1,4 +1,6 @@
-"""The table of demands: for each exit path, its true work and bytes, and what the nodes expect of its decision."""
+"""The table of demands: for each exit path, its true work and bytes, and what the nodes expect of
+its decision.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +36,19 @@ def build_demands(cost_model: CostModel, profile: Profile, manifest: Manifest) -
     demands["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])
     for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
         demands[field] = np.transpose([getattr(cost_model, name) for name in names])
-        demands[f"{field}_per_byte"] = np.transpose([cost_model.per_file_byte[name] for name in names])
-    keys = [(cost_model.decisions[owner], exit) for owner, exit in zip(owners, cost_model.exit_path_exit, strict=True)]
+        demands[f"{field}_per_byte"] = np.transpose(
+            [cost_model.per_file_byte[name] for name in names]
+        )
+
+    keys = [
+        (cost_model.decisions[owner], exit)
+        for owner, exit in zip(owners, cost_model.exit_path_exit, strict=True)
+    ]
     paths = {key: path for path, key in enumerate(keys)}
-    moved = [[paths.get((other, exit), NONE) for other in move_to_servers(decision, profile)] for decision, exit in keys]
+    moved = [
+        [paths.get((other, exit), NONE) for other in move_to_servers(decision, profile)]
+        for decision, exit in keys
+    ]
     demands["edge_path"], demands["cloud_path"] = np.transpose(moved)
     return demands
 
@@ -47,7 +58,9 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
     demands = np.zeros(cost_model.num_decisions, make_dtype(Demand))
     demands["size_key"] = NONE
     size_keys: dict[tuple[str, int, str], int] = {}
-    file_bytes = profile.files.compute_mean_bytes(cost_model.split) if profile.files is not None else 0.0
+    file_bytes = (
+        profile.files.compute_mean_bytes(cost_model.split) if profile.files is not None else 0.0
+    )
     for demand, decision in zip(demands, cost_model.decisions, strict=True):
         end = profile.end(decision)
         demand["top"] = sum(cut < end for cut in decision.cuts)
@@ -60,7 +73,11 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
                 demand["expected_bytes"][link] = file_bytes + HEADER_BYTES
                 continue
             specs = manifest.variants[decision.variant].cuts[cut]
-            demand["expected_bytes"][link] = sum(map(find_codec(decision.codec).bytes_estimate, specs)) + HEADER_BYTES
+            demand["expected_bytes"][link] = (
+                sum(map(find_codec(decision.codec).bytes_estimate, specs)) + HEADER_BYTES
+            )
             if decision.codec != IDENTITY:
-                demand["size_key"][link] = size_keys.setdefault((decision.variant, cut, decision.codec), len(size_keys))
+                demand["size_key"][link] = size_keys.setdefault(
+                    (decision.variant, cut, decision.codec), len(size_keys)
+                )
     return demands

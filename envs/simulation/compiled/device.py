@@ -1,9 +1,11 @@
-"""The compiled simulator's device: a request from its arrival to its outcome, as in runtime/core/device.
+"""The compiled simulator's device: a request from its arrival to its outcome, as in
+runtime/core/device.
 
     on_arrival --> wait for a credit --> ask --> on_decided --> resume, for each ended attempt and timer --> end
 
-A request is open from its admission to its end. Its `place` is its index in `sim.requests`, and `following` links it into a list:
-of its device's open requests, of the ended ones, or of the free places.
+A request is open from its admission to its end. Its `place` is its index in `sim.requests`, and
+`following` links it into a list: of its device's open requests, of the ended ones, or of the free
+places.
 """
 
 from __future__ import annotations
@@ -11,7 +13,16 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
-from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimState, SimulatedRequest
+from drlctl.envs.simulation.compiled.state import (
+    DEVICE,
+    ENDED,
+    LOCAL,
+    NONE,
+    RESULT,
+    DeviceState,
+    SimState,
+    SimulatedRequest,
+)
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
@@ -19,11 +30,16 @@ from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 
 
 def on_arrival(sim: SimState, node: int) -> None:
-    """The next request of the workload arrives. Its device refuses it if too many are in flight, or if its energy is used up."""
+    """The next request of the workload arrives.
+
+    Its device refuses it if too many are in flight, or if its energy is used up.
+    """
     env = sim.env
     constants = env.constants
     device = sim.devices[node]
-    device.busy_until_s = heartbeat.extend_busy(device.busy_until_s, constants.idle_after_s, env.now_s)
+    device.busy_until_s = heartbeat.extend_busy(
+        device.busy_until_s, constants.idle_after_s, env.now_s
+    )
     _note_client(sim, node)
     request = _allocate_request(sim, node)
     request.arrival = env.next_arrival
@@ -33,13 +49,17 @@ def on_arrival(sim: SimState, node: int) -> None:
     request.due_at_s = env.now_s + constants.deadline_s
     request.duration_s = constants.base_s
     request.gap_s = env.now_s - device.arrived_at_s
-    device.arrivals_per_s = device.arrivals_per_s * math.exp(-request.gap_s / ARRIVAL_SMOOTHING_S) + 1 / ARRIVAL_SMOOTHING_S
+    device.arrivals_per_s = (
+        device.arrivals_per_s * math.exp(-request.gap_s / ARRIVAL_SMOOTHING_S)
+        + 1 / ARRIVAL_SMOOTHING_S
+    )
     device.arrived_at_s = env.now_s
     has_energy = not accounts.is_used_up(hops.update_accounts(sim, node).energy)
     request.is_open = has_energy and device.num_open < constants.max_in_flight
     if not request.is_open:
         env.asked = request.place  # a step whose action has no effect
         return
+
     _add_open(sim, device, request)
     request.joules = request.heartbeat_joules = device.heartbeat_joules
     device.heartbeat_joules = 0.0
@@ -54,7 +74,9 @@ def _note_client(sim: SimState, node: int) -> None:
 
 
 def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
-    """Take a free place of `sim.requests`, or the next unused one, and reset its record for a new request of this device."""
+    """Take a free place of `sim.requests`, or the next unused one, and reset its record for a new
+    request of this device.
+    """
     env = sim.env
     place = env.first_free
     if place == NONE:
@@ -62,6 +84,7 @@ def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
         env.num_places += 1
     else:
         env.first_free = sim.requests[place].following
+
     request = sim.requests[place]
     request.place = place
     request.following = NONE
@@ -130,13 +153,21 @@ def on_decided(sim: SimState, request: SimulatedRequest) -> None:
 
 
 def take_step(sim: SimState, node: int) -> bool:
-    """Resume one request: for an attempt that has ended, a credit, or its timer. False if there is none."""
+    """Resume one request: for an attempt that has ended, a credit, or its timer.
+
+    False if there is none.
+    """
     device = sim.devices[node]
-    if sim.env.first_signal == NONE and device.num_queued and _find_first_timer(sim, device)[1] > sim.env.now_s:
+    if (
+        sim.env.first_signal == NONE
+        and device.num_queued
+        and _find_first_timer(sim, device)[1] > sim.env.now_s
+    ):
         undecided = dispatcher.advance(sim, node)
         if undecided != NONE:
             _ask(sim, sim.requests[undecided])
             return True
+
     signal = pipeline.take_ended(sim)
     if signal == NONE:
         place, at_s = _find_first_timer(sim, device)
@@ -144,6 +175,7 @@ def take_step(sim: SimState, node: int) -> bool:
             return False
     else:
         place = sim.attempts[signal].request
+
     request = sim.requests[place]
     if request.first_attempt == NONE:  # its last moment
         _ask(sim, request)
@@ -153,17 +185,25 @@ def take_step(sim: SimState, node: int) -> bool:
 
 
 def _resume(sim: SimState, request: SimulatedRequest, signal: int) -> bool:
-    """Handle the end of the attempt `signal`, or with NONE the request's timer. Returns whether the request is over."""
+    """Handle the end of the attempt `signal`, or with NONE the request's timer.
+
+    Returns whether the request is over.
+    """
     is_at_risk = sim.env.now_s >= request.hedge_at_s
     if signal != NONE and sim.attempts[signal].end == RESULT:
         request.last_attempt = signal
         request.is_answered = True
         return True
     if signal == NONE and is_at_risk:
-        request.hedge_at_s = sim.env.now_s + OVERDUE_S if sim.attempts[request.first_attempt].state == LOCAL else math.inf
+        request.hedge_at_s = (
+            sim.env.now_s + OVERDUE_S
+            if sim.attempts[request.first_attempt].state == LOCAL
+            else math.inf
+        )
         failover.suspect(sim, request)
     if is_at_risk or signal != NONE:
         failover.add_options(sim, request)
+
     dispatcher.offer(sim, request)
     place = request.first_attempt
     while place != NONE and sim.attempts[place].state == ENDED:
@@ -185,12 +225,17 @@ def _find_first_timer(sim: SimState, device: DeviceState) -> tuple[int, float]:
 
 
 def find_next_tick_at_s(sim: SimState, node: int) -> float:
-    """When a device needs a tick for its requests. They have the same time limit, so the oldest expires first."""
+    """When a device needs a tick for its requests.
+
+    They have the same time limit, so the oldest expires first.
+    """
     device = sim.devices[node]
     if not device.num_open:
         return math.inf
     retry_at_s = device.retry_at_s if device.num_queued else math.inf
-    return min(sim.requests[device.first_open].due_at_s, _find_first_timer(sim, device)[1], retry_at_s)
+    return min(
+        sim.requests[device.first_open].due_at_s, _find_first_timer(sim, device)[1], retry_at_s
+    )
 
 
 def expire(sim: SimState, node: int) -> None:
@@ -213,7 +258,11 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
             pipeline.cancel(sim, attempt)
         request.joules += constants.computing_watts * attempt.busy_s
         if attempt.has_reply and attempt.end == RESULT:
-            request.joules += constants.radio.receive_slope_watts_per_byte_per_s * constants.result_bytes + hops.transmit(env, device, 0.0)
+            request.joules += (
+                constants.radio.receive_slope_watts_per_byte_per_s * constants.result_bytes
+                + hops.transmit(env, device, 0.0)
+            )
+
     hops.note_verdict(sim, request.node, not request.is_answered)
     request.duration_s = env.now_s - request.arrival_s
     device.used_at_s = env.now_s
@@ -245,7 +294,9 @@ def on_start(sim: SimState, node: int) -> None:
 
 
 def charge_heartbeats(sim: SimState, node: int) -> None:
-    """Charge the device's accounts, and its next admitted request, with the radio energy of the present event's heartbeats."""
+    """Charge the device's accounts, and its next admitted request, with the radio energy of the
+    present event's heartbeats.
+    """
     device = sim.devices[node]
     while device.num_uncharged:
         device.num_uncharged -= 1
@@ -255,20 +306,30 @@ def charge_heartbeats(sim: SimState, node: int) -> None:
 
 
 def set_rest(sim: SimState, node: int) -> None:
-    """Set the rest, which is the pause between a device's heartbeats, from its recent requests and its budget."""
+    """Set the rest, which is the pause between a device's heartbeats, from its recent requests and
+    its budget.
+    """
     env = sim.env
     device = sim.devices[node]
     idle_after_s = env.constants.idle_after_s
+
     # `env.steps` are the local steps of a training job. A device that trains is never idle.
     if device.num_open or env.steps.has_begun:
         device.used_at_s = env.now_s
-    rest_s = accounts.compute_pause_s(device.balance, sim.nodes[node].num_hops * accounts.HEARTBEAT_BYTES)
+
+    rest_s = accounts.compute_pause_s(
+        device.balance, sim.nodes[node].num_hops * accounts.HEARTBEAT_BYTES
+    )
     if env.now_s - device.used_at_s >= idle_after_s:
         rest_s = math.inf
     elif not env.steps.has_begun:
         rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
+
     for hop in hops.list_node_hops(sim, node):
         uplink = sim.hops[hop]
         # `set_rest` is true if the device was idle until now. Its last reports then count as new.
-        if heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s) and uplink.heartbeat.is_reachable:
+        if (
+            heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s)
+            and uplink.heartbeat.is_reachable
+        ):
             uplink.pong_at_s = uplink.queue_at_s = env.now_s

@@ -1,7 +1,8 @@
-"""A device's dispatcher in the compiled simulator, as in runtime/core/device/dispatcher.py, for one tenant and hard deadlines.
+"""A device's dispatcher in the compiled simulator, as in runtime/core/device/dispatcher.py, for one
+tenant and hard deadlines.
 
-All requests have the same time limit. So the queue, earliest deadline first, is the device's open requests that have `is_queued`.
-A request's options are its attempts in the state WAITING.
+All requests have the same time limit. So the queue, earliest deadline first, is the device's open
+requests that have `is_queued`. A request's options are its attempts in the state WAITING.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ from drlctl.runtime.core.peers import congestion, link_estimate
 
 
 def hold_undecided(sim: SimState, request: SimulatedRequest) -> bool:
-    """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
+    """Let a request wait for its decision, unless it can be decided now.
+
+    Returns whether it waits.
+    """
     device = sim.devices[request.node]
     if not (device.num_queued or device.num_questions) and _may_decide(sim, request):
         return False
@@ -44,7 +48,9 @@ def hold_undecided(sim: SimState, request: SimulatedRequest) -> bool:
 
 
 def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) -> None:
-    """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
+    """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse
+    it.
+    """
     demand = sim.demands[attempt.path]
     estimator.update(sim, attempt, NOTHING_AHEAD)
     if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, sim.env.now_s):
@@ -63,7 +69,9 @@ def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) 
 
 
 def offer(sim: SimState, request: SimulatedRequest) -> None:
-    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let those for servers wait."""
+    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let
+    those for servers wait.
+    """
     forget(sim, request)
     best = NONE
     best_at_s = math.inf
@@ -77,7 +85,10 @@ def offer(sim: SimState, request: SimulatedRequest) -> None:
         if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(sim, option)):
             best = option.place
             best_at_s = at_s
-        option.state = WAITING if not is_backup and _may_return(sim.hops[option.hop], sim.env.now_s) else ENDED
+        option.state = (
+            WAITING if not is_backup and _may_return(sim.hops[option.hop], sim.env.now_s) else ENDED
+        )
+
     if best == NONE:
         _await_credit(sim, request)
     else:
@@ -101,7 +112,10 @@ def _await_credit(sim: SimState, request: SimulatedRequest) -> None:
 
 
 def _drop_options(sim: SimState, request: SimulatedRequest, at_s: float) -> float:
-    """Drop the options whose last moment is `at_s` or earlier. Returns the first last moment of the others."""
+    """Drop the options whose last moment is `at_s` or earlier.
+
+    Returns the first last moment of the others.
+    """
     until_s = math.inf
     place = attempts.find(sim, request.first_attempt, WAITING)
     while place != NONE:
@@ -137,21 +151,28 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
     pipeline.start(sim, attempt)
 
 
-def _choose_hedge_at_s(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
+def _choose_hedge_at_s(
+    sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt
+) -> float:
     if attempts.get_top(sim, attempt) == DEVICE:
         return math.inf
     backup_s = failover.estimate_backup_s(sim, request)
     hop = sim.hops[attempt.hop]
     is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0
     is_doubtful = hop.heartbeat.is_unconfirmed or is_contended
-    return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, sim.env.now_s)
+    return choose_hedge_at_s(
+        attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, sim.env.now_s
+    )
 
 
 # ---------------------------------------------------------------- all waiting requests
 
 
 def advance(sim: SimState, node: int) -> int:
-    """Start the attempts that have credits, until a request should be decided. Returns that request, or NONE."""
+    """Start the attempts that have credits, until a request should be decided.
+
+    Returns that request, or NONE.
+    """
     device = sim.devices[node]
     device.retry_at_s = math.inf
     while device.num_queued and not device.num_questions:
@@ -164,7 +185,9 @@ def advance(sim: SimState, node: int) -> int:
 
 
 def _pick(sim: SimState, node: int) -> tuple[int, int]:
-    """The request that gets the next credit, with the option that starts; with NONE if it is undecided."""
+    """The request that gets the next credit, with the option that starts; with NONE if it is
+    undecided.
+    """
     now_s = sim.env.now_s
     device = sim.devices[node]
     risky_request = risky_option = NONE
@@ -179,16 +202,20 @@ def _pick(sim: SimState, node: int) -> tuple[int, int]:
             continue
         if request.first_attempt == NONE and _may_decide(sim, request):
             return request.place, NONE
+
         place = attempts.find(sim, request.first_attempt, WAITING)
         while place != NONE:
             option = sim.attempts[place]
             if place == request.first_attempt and _is_unreachable(sim, option):
-                return request.place, place  # it fails at once, so that the request can go elsewhere
+                # It fails at once, so that the request can go elsewhere.
+                return request.place, place
             if _may_start(sim, option) and not _is_stale(sim, option):
                 estimator.update(sim, option, NOTHING_AHEAD)
                 expected_at_s = option.estimate.expected_at_s
                 has_reserve = expected_at_s + _estimate_reserve_s(sim, option) <= request.due_at_s
-                if has_reserve and is_safe(expected_at_s - now_s, request.due_at_s - now_s, sim.env.constants.deadline_s):
+                if has_reserve and is_safe(
+                    expected_at_s - now_s, request.due_at_s - now_s, sim.env.constants.deadline_s
+                ):
                     return request.place, place
                 may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(sim, option)
                 if may_be_on_time and not _is_needless_risk(sim, option):
@@ -199,7 +226,9 @@ def _pick(sim: SimState, node: int) -> tuple[int, int]:
 
 
 def _is_unreachable(sim: SimState, attempt: SimulatedAttempt) -> bool:
-    return attempts.get_top(sim, attempt) > DEVICE and not sim.hops[attempt.hop].heartbeat.is_reachable
+    return (
+        attempts.get_top(sim, attempt) > DEVICE and not sim.hops[attempt.hop].heartbeat.is_reachable
+    )
 
 
 def _estimate_reserve_s(sim: SimState, attempt: SimulatedAttempt) -> float:
@@ -219,7 +248,9 @@ def _is_stale(sim: SimState, attempt: SimulatedAttempt) -> bool:
 def _is_needless_risk(sim: SimState, attempt: SimulatedAttempt) -> bool:
     if _may_try_anyway(sim, attempt):
         return False
-    return congestion.is_needless_risk(sim.hops[attempt.hop].estimate.congestion, attempt.estimate, attempt.due_at_s)
+    return congestion.is_needless_risk(
+        sim.hops[attempt.hop].estimate.congestion, attempt.estimate, attempt.due_at_s
+    )
 
 
 def _is_next(sim: SimState, attempt: SimulatedAttempt) -> bool:
@@ -233,7 +264,9 @@ def _may_try_anyway(sim: SimState, attempt: SimulatedAttempt) -> bool:
 
 def _is_first_for_machine(sim: SimState, request: SimulatedRequest) -> bool:
     place = sim.devices[request.node].first_open
-    while not sim.requests[place].is_queued or _find_machine(sim, sim.requests[place]) != _find_machine(sim, request):
+    while not sim.requests[place].is_queued or _find_machine(
+        sim, sim.requests[place]
+    ) != _find_machine(sim, request):
         place = sim.requests[place].following
     return place == request.place
 
@@ -247,7 +280,10 @@ def _find_machine(sim: SimState, request: SimulatedRequest) -> tuple[int, int]:
 
 
 def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
-    """The work on the device and on a route of the offloads that wait before a request. What seems too late does not count."""
+    """The work on the device and on a route of the offloads that wait before a request.
+
+    What seems too late does not count.
+    """
     device_s, uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
     place = sim.devices[request.node].first_open
     while place != NONE and sim.requests[place].due_at_s <= request.due_at_s:
@@ -256,9 +292,14 @@ def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
         first = _find_first_option(sim, other)
         if first == NONE:
             continue
+
         option = sim.attempts[first]
-        if option.estimate.expected_at_s > other.due_at_s or attempts.get_top(sim, option) == DEVICE:
+        if (
+            option.estimate.expected_at_s > other.due_at_s
+            or attempts.get_top(sim, option) == DEVICE
+        ):
             continue
+
         device_s += option.estimate.local_s
         if option.hop == hop:
             uplink_bytes += option.estimate.uplink_bytes
@@ -268,8 +309,13 @@ def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
 
 
 def estimate_device_wait_s(sim: SimState, request: SimulatedRequest) -> float:
-    """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
-    return workers.estimate_wait_s(sim, request.node, request.due_at_s) + sum_waiting(sim, request, NONE)[0]
+    """The device's backlog before a request, including its own stages of the attempts that wait for
+    a credit.
+    """
+    return (
+        workers.estimate_wait_s(sim, request.node, request.due_at_s)
+        + sum_waiting(sim, request, NONE)[0]
+    )
 
 
 def count_waiting(sim: SimState, hop: int) -> int:
@@ -291,7 +337,10 @@ def _find_first_option(sim: SimState, request: SimulatedRequest) -> int:
 
 
 def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
-    """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return."""
+    """Whether a machine has a credit for a request.
+
+    The device's counts only if it is fast enough, or if no server may return.
+    """
     now_s = sim.env.now_s
     may_return = has_server = False
     for hop in hops.list_node_hops(sim, request.node):
@@ -300,15 +349,22 @@ def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
         for tier in range(EDGE, CLOUD + 1):
             if hops.has_server(sim.hops[hop], tier) and _has_open_window(sim, hop, tier):
                 return True
+
     if not _has_idle_worker(sim, request.node):
         return False
     backup_s = failover.estimate_backup_s(sim, request)
-    return not may_return or is_device_fast_enough(backup_s, request.due_at_s - now_s, sim.env.constants.deadline_s, has_server)
+    return not may_return or is_device_fast_enough(
+        backup_s, request.due_at_s - now_s, sim.env.constants.deadline_s, has_server
+    )
 
 
 def _may_start(sim: SimState, attempt: SimulatedAttempt) -> bool:
     top = attempts.get_top(sim, attempt)
-    return _has_idle_worker(sim, attempt.node) if top == DEVICE else _has_open_window(sim, attempt.hop, top)
+    return (
+        _has_idle_worker(sim, attempt.node)
+        if top == DEVICE
+        else _has_open_window(sim, attempt.hop, top)
+    )
 
 
 def _has_idle_worker(sim: SimState, node: int) -> bool:
@@ -323,6 +379,7 @@ def _has_open_window(sim: SimState, index: int, tier: int) -> bool:
         return False
     if hop.first_attempt == NONE:
         return True
+
     share = link_share = local_s = 0.0
     place = hop.first_attempt
     while place != NONE:
@@ -332,6 +389,7 @@ def _has_open_window(sim: SimState, index: int, tier: int) -> bool:
         local_s = max(local_s, attempt.estimate.local_s)
         if attempts.get_top(sim, attempt) == tier:
             share += attempt.estimate.window_share
+
     if share >= 1 or link_share >= 1:
         return False
     outstanding_bytes, overdue_s = hops.expect_queue(sim, index)
@@ -370,4 +428,6 @@ def _fits_congested_link(sim: SimState, hop: Hop) -> bool:
 
 
 def _may_return(hop: Hop, at_s: float) -> bool:
-    return hop.pong_at_s > 0 and (hop.heartbeat.is_reachable or at_s - hop.heartbeat.heard_at_s < LONG_OUTAGE_S)
+    return hop.pong_at_s > 0 and (
+        hop.heartbeat.is_reachable or at_s - hop.heartbeat.heard_at_s < LONG_OUTAGE_S
+    )

@@ -5,14 +5,26 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from drlctl.envs.simulation.compiled import attempts, hops, workers
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimState, SimulatedAttempt
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    NONE,
+    UPLINK,
+    WAN,
+    Hop,
+    SimState,
+    SimulatedAttempt,
+)
 from drlctl.runtime.core.latency import compute_surplus_s, compute_window_share, estimate_done_s
 from drlctl.runtime.core.peers import contention, link_estimate
 from drlctl.runtime.core.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 Ahead = tuple[float, int, float, float]
-"""The fields of `WorkAhead`: seconds on the device, bytes on the uplink, and seconds on edge and cloud."""
+"""The fields of `WorkAhead`: seconds on the device, bytes on the uplink, and seconds on edge and
+cloud.
+"""
 NOTHING_AHEAD = (0.0, 0, 0.0, 0.0)
 
 
@@ -41,7 +53,11 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
         job_s = attempts.expect_work_s(sim, attempt)
         estimate.local_s = workers.estimate_slowdown(node, now_s) * job_s
         estimate.least_s = workers.estimate_least_slowdown(node, now_s) * job_s
-        ready_s = workers.estimate_wait_s(sim, attempt.node, attempt.due_at_s) + ahead_device_s + estimate.local_s
+        ready_s = (
+            workers.estimate_wait_s(sim, attempt.node, attempt.due_at_s)
+            + ahead_device_s
+            + estimate.local_s
+        )
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
         return
@@ -55,16 +71,25 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     edge_s, estimate.edge_load_s = _estimate_server(sim, attempt, EDGE)
     cloud_s, estimate.cloud_load_s = _estimate_server(sim, attempt, CLOUD)
     estimate.upstream_s = edge_s + wan_delays_s + cloud_s
-    estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s) + 2 * link.delay_s + estimate.upstream_s
+    estimate.remainder_s = (
+        link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s)
+        + 2 * link.delay_s
+        + estimate.upstream_s
+    )
     estimate.least_s += estimate.remainder_s
     response_s = estimate.response_s = link_estimate.get_recent_response_s(link, now_s)
     if attempt.tier > DEVICE:
         return
 
     load = expect_load(sim, hop)
-    wan_s = wan_delays_s + estimate.wan_bytes / max(hop.upstream_report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
+    wan_s = wan_delays_s + estimate.wan_bytes / max(
+        hop.upstream_report.wan_bytes_per_s, FLOOR_BYTES_PER_S
+    )
     link_backlog_s = (hops.expect_queue(sim, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
-    arrives_s = estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s) + 2 * link.delay_s
+    arrives_s = (
+        estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s)
+        + 2 * link.delay_s
+    )
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
     estimate.arrives_at_s = now_s + arrives_s
     computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s)
@@ -72,10 +97,20 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     return_s = response_s + link_estimate.estimate_extra_delay_s(link)
     estimate.link_share = compute_window_share(response_s, return_s, computed_s, 0.0, 0)
     if demand.top == EDGE:
-        last_server = estimate.edge_load_s, edge_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
+        last_server = (
+            estimate.edge_load_s,
+            edge_s,
+            arrives_s + return_s,
+            max(0.0, load.edge_s - load.own_edge_s),
+        )
         estimate.surplus_s = compute_surplus_s(load.edge_s - arrives_s, edge_s, edge_s)
     else:
-        last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
+        last_server = (
+            estimate.cloud_load_s,
+            cloud_s,
+            at_cloud_s + return_s,
+            max(0.0, load.cloud_s - load.own_cloud_s),
+        )
         estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud_s, cloud_s)
     downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, response_s, response_s)
     estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
@@ -95,9 +130,13 @@ def _estimate_server(sim: SimState, attempt: SimulatedAttempt, tier: int) -> tup
 
 
 def expect_load(sim: SimState, hop: Hop) -> HopLoad:
-    """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
+    """The servers' last reports, plus the attempts that those cannot contain, minus the work done
+    since.
+    """
     now_s = sim.env.now_s
-    edge_free_at_s = contention.expect_free_at_s(hop.queue.backlog_s, hop.queue_at_s, hop.upstream_report.others_load, now_s)
+    edge_free_at_s = contention.expect_free_at_s(
+        hop.queue.backlog_s, hop.queue_at_s, hop.upstream_report.others_load, now_s
+    )
     cloud_free_at_s = cloud_at_s = own_edge_s = own_cloud_s = 0.0
     num_on_edge = num_in_cloud = wan_bytes = 0
     if hop.leads_to_cloud:
@@ -106,7 +145,10 @@ def expect_load(sim: SimState, hop: Hop) -> HopLoad:
         edge_free_at_s = 0.0
     elif hop.upstream_report.reaches_cloud:
         cloud_at_s = hop.pong_at_s - hop.upstream_report.cloud_age_s
-        cloud_free_at_s = contention.expect_free_at_s(hop.upstream_report.cloud.backlog_s, cloud_at_s, 0.0, now_s)
+        cloud_free_at_s = contention.expect_free_at_s(
+            hop.upstream_report.cloud.backlog_s, cloud_at_s, 0.0, now_s
+        )
+
     downlink_free_at_s = hop.estimate.answered_at_s
     place = hop.first_attempt
     while place != NONE:
@@ -126,10 +168,13 @@ def expect_load(sim: SimState, hop: Hop) -> HopLoad:
             wan_bytes += estimate.wan_bytes
             if attempt.acknowledged_at_s > cloud_at_s:
                 cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
+
     edge_s = max(0.0, edge_free_at_s - now_s)
     cloud_s = max(0.0, cloud_free_at_s - now_s)
     downlink_s = max(0.0, downlink_free_at_s - now_s)
-    return HopLoad(edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes, downlink_s)
+    return HopLoad(
+        edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes, downlink_s
+    )
 
 
 def estimate_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
@@ -148,4 +193,6 @@ def record_sizes(sim: SimState, attempt: SimulatedAttempt) -> None:
     for link in range(demand.exit_tier):
         key = demand.size_key[link]
         if key != NONE and (link == UPLINK or not sim.hops[attempt.hop].leads_to_cloud):
-            errors[key] += SMOOTHING * (demand.sent_bytes[link] - demand.expected_bytes[link] - errors[key])
+            errors[key] += SMOOTHING * (
+                demand.sent_bytes[link] - demand.expected_bytes[link] - errors[key]
+            )

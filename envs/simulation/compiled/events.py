@@ -2,9 +2,10 @@
 
 Events at the same time keep the order in which they were scheduled.
 
-`SimState` is here the state of one simulated environment (state.py). A `request` is an index into `sim.requests`, whose slots are reused.
-`sim.events` is the heap from index 1 on, and index 0 holds the event that is being handled.
-`sim.timers` has one timer for each node in its second half. Each parent is a copy of its earlier child, so index 1 is the earliest.
+`SimState` is here the state of one simulated environment (state.py). A `request` is an index into
+`sim.requests`, whose slots are reused. `sim.events` is the heap from index 1 on, and index 0 holds
+the event that is being handled. `sim.timers` has one timer for each node in its second half. Each
+parent is a copy of its earlier child, so index 1 is the earliest.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ def use(sim: SimState, request: int) -> None:
 
 
 def release(sim: SimState, request: int) -> None:
-    """Drop one reference to a request. After the last one, its slot joins the linked list of free slots."""
+    """Drop one reference to a request.
+
+    After the last one, its slot joins the linked list of free slots.
+    """
     if request == NONE:
         return
     released = sim.requests[request]
@@ -32,12 +36,16 @@ def release(sim: SimState, request: int) -> None:
 
 
 def set_timer(sim: SimState, node: int, what: int, at_s: float) -> None:
-    """Replace the timer of a node. `what` is the timer's kind. Of two at the same time, the smaller kind comes first."""
+    """Replace the timer of a node.
+
+    `what` is the timer's kind. Of two at the same time, the smaller kind comes first.
+    """
     timers = sim.timers
     place = len(timers) // 2 + node
     timer = timers[place]
     if timer.at_s == at_s and timer.what == what:
         return
+
     timer.at_s = at_s
     timer.what = what
     timer.node = node
@@ -50,7 +58,10 @@ def set_timer(sim: SimState, node: int, what: int, at_s: float) -> None:
 
 
 def schedule(sim: SimState, kind: int, hop: int, request: int, at_s: float) -> ScheduledEvent:
-    """Add an event on `hop`, the index of a link. The caller may set further fields of the result until it adds the next."""
+    """Add an event on `hop`, the index of a link.
+
+    The caller may set further fields of the result until it adds the next.
+    """
     env = sim.env
     events = sim.events
     env.num_events += 1
@@ -59,6 +70,7 @@ def schedule(sim: SimState, kind: int, hop: int, request: int, at_s: float) -> S
     while place > 1 and events[place // 2].at_s > at_s:
         events[place] = events[place // 2]
         place //= 2
+
     event = events[place]
     event.at_s = at_s
     event.order = env.num_scheduled
@@ -71,7 +83,10 @@ def schedule(sim: SimState, kind: int, hop: int, request: int, at_s: float) -> S
 
 
 def take_event(sim: SimState) -> ScheduledEvent:
-    """Remove the first event. The result is valid until the next call, and the caller releases its request."""
+    """Remove the first event.
+
+    The result is valid until the next call, and the caller releases its request.
+    """
     env = sim.env
     events = sim.events
     events[0] = events[1]
@@ -86,6 +101,7 @@ def take_event(sim: SimState) -> ScheduledEvent:
             break
         events[place] = events[child]
         place = child
+
     if env.num_events:
         events[place] = last
     return events[0]

@@ -1,4 +1,6 @@
-"""The further attempts of a request in the compiled simulator, as in runtime/core/device/failover.py."""
+"""The further attempts of a request in the compiled simulator, as in
+runtime/core/device/failover.py.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +38,18 @@ def add_options(sim: SimState, request: SimulatedRequest) -> None:
             num_sent += is_offloaded
             uses_device |= attempt.state == LOCAL or not is_offloaded
             is_running |= pipeline.is_running(attempt)
+
     if sim.demands[request.exit_path].top == DEVICE or not (sim.env.constants.hedge or is_broken):
         return
-    would_block = sim.demands[request.exit_path].has_stages[DEVICE] and not is_broken and _is_feeding_server(sim, request.node)
+    would_block = (
+        sim.demands[request.exit_path].has_stages[DEVICE]
+        and not is_broken
+        and _is_feeding_server(sim, request.node)
+    )
     if not (uses_device or would_block) and sim.backups_s[-1] < math.inf:
-        attempts.allocate(sim, request, request.node, _choose_backup_path(sim, request), request.hop)
+        attempts.allocate(
+            sim, request, request.node, _choose_backup_path(sim, request), request.hop
+        )
     if num_sent < MAX_SENDS and not is_running:
         for hop in hops.list_node_hops(sim, request.node):
             path = _choose_server_path(sim, request, hop)
@@ -59,11 +68,14 @@ def _is_feeding_server(sim: SimState, node: int) -> bool:
 
 
 def _choose_backup_path(sim: SimState, request: SimulatedRequest) -> int:
-    # `backups_s` are times of the usual device without decoding, so the other two times are converted.
+    # `backups_s` are times of the usual device without decoding, so the other two times are
+    # converted.
     slowdown = _estimate_slowdown(sim, request)
     wait_s = workers.estimate_wait_s(sim, request.node, request.due_at_s) / slowdown
     wait_s += attempts.estimate_decode_s(sim, DEVICE, request.more_bytes)
-    return sim.env.constants.first_backup + choose_backup(sim.backups_s, wait_s, (request.due_at_s - sim.env.now_s) / slowdown)
+    return sim.env.constants.first_backup + choose_backup(
+        sim.backups_s, wait_s, (request.due_at_s - sim.env.now_s) / slowdown
+    )
 
 
 def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) -> int:
@@ -76,10 +88,14 @@ def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) ->
         attempt = sim.attempts[place]
         place = attempt.sibling
         if attempt.hop == index and attempts.get_top(sim, attempt) > DEVICE:
-            if attempt.state == WAITING or (attempt.end == REFUSAL and attempts.get_top(sim, attempt) == EDGE):
+            if attempt.state == WAITING or (
+                attempt.end == REFUSAL and attempts.get_top(sim, attempt) == EDGE
+            ):
                 return NONE
-            if attempt.end == REFUSAL or (attempt.end == LOSS and attempt.has_reply):  # the cloud is full or lost
+            # The cloud is full or lost.
+            if attempt.end == REFUSAL or (attempt.end == LOSS and attempt.has_reply):
                 has_cloud = False
+
     if not (sim.env.constants.hedge or hop.heartbeat.is_reachable):
         return NONE
     decided = sim.demands[request.exit_path]
@@ -90,7 +106,9 @@ def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) ->
 
 def estimate_backup_s(sim: SimState, request: SimulatedRequest) -> float:
     """The time of a request's fastest backup, without waiting."""
-    return _estimate_slowdown(sim, request) * (sim.backups_s[-1] + attempts.estimate_decode_s(sim, DEVICE, request.more_bytes))
+    return _estimate_slowdown(sim, request) * (
+        sim.backups_s[-1] + attempts.estimate_decode_s(sim, DEVICE, request.more_bytes)
+    )
 
 
 def _estimate_slowdown(sim: SimState, request: SimulatedRequest) -> float:

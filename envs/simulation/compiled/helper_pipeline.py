@@ -1,7 +1,8 @@
 """A numba pipeline for helper functions, which only compiled code calls.
 
-numba optimises each function with all its callees, and generates machine code for it. So it compiles the event loop once for each level of
-its call graph. This pipeline leaves both steps to the entry point. It overrides a private method, so only a tested numba uses it.
+numba optimises each function with all its callees, and generates machine code for it. So it
+compiles the event loop once for each level of its call graph. This pipeline leaves both steps to
+the entry point. It overrides a private method, so only a tested numba uses it.
 """
 
 from __future__ import annotations

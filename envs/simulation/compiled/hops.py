@@ -1,9 +1,11 @@
-"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/core/peers/connection.py.
+"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in
+runtime/core/peers/connection.py.
 
-Here a `SimState` is the whole state of one simulated environment (state.py). Tiers are the numbers 0 to 2, from the device up.
-A parameter `request` of type int is a place in `sim.requests`.
-A parameter `index` is the number of a hop in `sim.hops`. A transfer is a payload that was sent up and is not yet acknowledged.
-Several hops of a node may share one link. Their `owner` hop then keeps the transfers of all of them (`Hop` in state.py).
+Here a `SimState` is the whole state of one simulated environment (state.py). Tiers are the numbers
+0 to 2, from the device up. A parameter `request` of type int is a place in `sim.requests`. A
+parameter `index` is the number of a hop in `sim.hops`. A transfer is a payload that was sent up and
+is not yet acknowledged. Several hops of a node may share one link. Their `owner` hop then keeps the
+transfers of all of them (`Hop` in state.py).
 """
 
 from __future__ import annotations
@@ -53,17 +55,29 @@ def get_transfers(sim: SimState, index: int) -> Sequence[NumberedTransfer]:
     return sim.transfers[owner][: sim.hops[owner].num_transfers]
 
 
-def queue_payload(sim: SimState, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
+def queue_payload(
+    sim: SimState, direction: Direction, num_bytes: int, request: int, at_s: float
+) -> float:
     """Queue a payload, and return when it arrives."""
     period_s = sim.hops[0].heartbeat.period_s  # the same for all hops
     number = sim.requests[request].number if request != NONE else -1
-    return tcp_model.send_payload(direction.line, direction.trace, get_rates(sim, direction), float(num_bytes), number, period_s, at_s)
+    return tcp_model.send_payload(
+        direction.line,
+        direction.trace,
+        get_rates(sim, direction),
+        float(num_bytes),
+        number,
+        period_s,
+        at_s,
+    )
 
 
 # ---------------------------------------------------------------- up
 
 
-def add_transfer(sim: SimState, index: int, number: int, num_bytes: int, reply_at_s: float) -> NumberedTransfer:
+def add_transfer(
+    sim: SimState, index: int, number: int, num_bytes: int, reply_at_s: float
+) -> NumberedTransfer:
     """Add the transfer of a payload that is sent up now."""
     owner = sim.hops[sim.hops[index].owner]
     transfer = sim.transfers[owner.owner][owner.num_transfers]
@@ -79,7 +93,10 @@ def add_transfer(sim: SimState, index: int, number: int, num_bytes: int, reply_a
 
 
 def expect_ack(sim: SimState, index: int, num_bytes: int) -> int:
-    """Add the transfer of a probe or an update, which is acknowledged at once. Returns its number, which the acknowledgement repeats."""
+    """Add the transfer of a probe or an update, which is acknowledged at once.
+
+    Returns its number, which the acknowledgement repeats.
+    """
     hop = sim.hops[index]
     hop.num_sent += 1
     add_transfer(sim, index, NONE - hop.num_sent, num_bytes, 0.0)
@@ -88,20 +105,30 @@ def expect_ack(sim: SimState, index: int, num_bytes: int) -> int:
 
 def expect_queue(sim: SimState, index: int) -> tuple[float, float]:
     """The bytes that have not left over a hop's link yet, and how late the next acknowledgement is."""
-    return link_estimate.expect_queue(sim.hops[index].estimate, get_transfers(sim, index), sim.env.now_s)
+    return link_estimate.expect_queue(
+        sim.hops[index].estimate, get_transfers(sim, index), sim.env.now_s
+    )
 
 
 def send_up(sim: SimState, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
     """Send a payload to the upper node of a hop."""
     charge_traffic(sim, index, tcp_model.estimate_traffic(num_bytes))
-    at_s = queue_payload(sim, get_way_up(sim, index), num_bytes, request, sim.env.now_s + sim.hops[index].overhead_s)
+    at_s = queue_payload(
+        sim, get_way_up(sim, index), num_bytes, request, sim.env.now_s + sim.hops[index].overhead_s
+    )
     return schedule(sim, kind, index, request, at_s)
 
 
 def send_control(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
     """Send a message without a payload to the upper node of a hop."""
     up = get_way_up(sim, index)
-    return schedule(sim, kind, index, request, tcp_model.send_control(up.line, up.trace, get_rates(sim, up), sim.env.now_s))
+    return schedule(
+        sim,
+        kind,
+        index,
+        request,
+        tcp_model.send_control(up.line, up.trace, get_rates(sim, up), sim.env.now_s),
+    )
 
 
 def charge_traffic(sim: SimState, index: int, num_bytes: float) -> None:
@@ -126,7 +153,9 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
     if not env.constants.radio_has_memory:
         return 0.0
     start_s = max(env.now_s, device.radio_free_at_s)
-    promotion_s, joules = compute_wake_cost(env.constants.radio, min(start_s - device.radio_free_at_s, LONGEST_IDLE_S))
+    promotion_s, joules = compute_wake_cost(
+        env.constants.radio, min(start_s - device.radio_free_at_s, LONGEST_IDLE_S)
+    )
     device.radio_free_at_s = start_s + promotion_s + duration_s
     return float(joules)
 
@@ -138,30 +167,42 @@ def send_probe(sim: SimState, index: int) -> None:
 
 
 def tick(sim: SimState, index: int) -> int:
-    """At a tick that is due: notice a silent upper node, ping and probe. Returns the number of messages."""
+    """At a tick that is due: notice a silent upper node, ping and probe.
+
+    Returns the number of messages.
+    """
     now_s = sim.env.now_s
     hop = sim.hops[index]
     beat = hop.heartbeat
     is_waiting = beat.rest_s == 0
     for transfer in get_transfers(sim, index):
         is_waiting |= transfer.hop == index
+
     up = get_way_up(sim, index)
     # A slow transfer that makes progress counts as a sign of life.
-    if beat.is_reachable and is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(sim, up), beat.timeout_s, now_s):
+    if (
+        beat.is_reachable
+        and is_waiting
+        and tcp_model.is_moving(up.line, up.trace, get_rates(sim, up), beat.timeout_s, now_s)
+    ):
         heartbeat.on_progress(beat, hop.estimate, now_s)
     if heartbeat.is_silent(beat, now_s):
         heartbeat.on_loss(beat, hop.estimate)
     if now_s < beat.next_ping_at_s:
         return 0
+
     heartbeat.on_ping(beat, hop.estimate, now_s)
     for transfer in get_transfers(sim, index):
         if transfer.hop == index:  # the Pong will acknowledge it
             transfer.reply_at_s = min(transfer.reply_at_s, now_s + 2 * hop.estimate.delay_s)
+
     ping = send_control(sim, index, PING, NONE)
     ping.time_s = now_s
     ping.was_alone = not sim.hops[hop.owner].num_transfers
     charge_traffic(sim, index, accounts.HEARTBEAT_BYTES)
-    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, hop.upstream_report.num_others, now_s):
+    if ping.was_alone and heartbeat.take_probe(
+        beat, hop.estimate, hop.upstream_report.num_others, now_s
+    ):
         send_probe(sim, index)
         return 2
     return 1
@@ -209,7 +250,10 @@ def count_attempts(sim: SimState, hop: Hop) -> int:
 
 
 def note_verdict(sim: SimState, node: int, is_miss: bool) -> None:
-    """Count a request that has ended. After a miss, the estimates of the unused links are in doubt."""
+    """Count a request that has ended.
+
+    After a miss, the estimates of the unused links are in doubt.
+    """
     for index in list_node_hops(sim, node):
         hop = sim.hops[index]
         congestion.add_verdict(hop.estimate.congestion, is_miss)
@@ -255,7 +299,10 @@ def send_down(sim: SimState, index: int, kind: int, request: int) -> ScheduledEv
     env = sim.env
     hop = sim.hops[index]
     if kind == RESULT:
-        at_s = queue_payload(sim, hop.down, env.constants.result_bytes, request, env.now_s) + hop.overhead_s
+        at_s = (
+            queue_payload(sim, hop.down, env.constants.result_bytes, request, env.now_s)
+            + hop.overhead_s
+        )
     else:
         at_s = tcp_model.send_past_queue(hop.down.line, hop.down.trace, env.now_s)
     return schedule(sim, kind, index, request, at_s)
@@ -271,10 +318,14 @@ def note_message(hop: Hop, at_s: float) -> None:
 
 
 def on_ack(sim: SimState, index: int, number: int, at_s: float) -> None:
-    """Remove the transfer with this number, if there is one. `at_s`: when an immediate acknowledgement came, or would have come."""
+    """Remove the transfer with this number, if there is one.
+
+    `at_s`: when an immediate acknowledgement came, or would have come.
+    """
     place = find_transfer(sim, index, number)
     if place == NONE:
         return
+
     hop = sim.hops[index]
     transfer = sim.transfers[hop.owner][place]
     if at_s >= transfer.sent_at_s:
@@ -297,11 +348,17 @@ def on_receipt(sim: SimState, event: ScheduledEvent) -> None:
         at_s = empty_at_s - (event.sent_at_s - arrived.arrived_at_s)
         on_ack(sim, event.hop, sim.requests[arrived.request].arrival, at_s)
         sent = arrived.downstream
-        while sent != NONE:  # a receipt names only the request, so it also counts for a later attempt on this hop
-            if sim.attempts[sent].hop == event.hop and LOCAL <= sim.attempts[sent].state <= UPSTREAM:
+
+        # A receipt names only the request, so it also counts for a later attempt on this hop.
+        while sent != NONE:
+            if (
+                sim.attempts[sent].hop == event.hop
+                and LOCAL <= sim.attempts[sent].state <= UPSTREAM
+            ):
                 sim.attempts[sent].acknowledged_at_s = at_s
             sent = sim.attempts[sent].sibling
         release(sim, arrived.request)
+
     if empty_at_s >= hop.queue_at_s:
         copy_queue(event.queue, hop.queue)
         hop.queue_at_s = empty_at_s
@@ -320,7 +377,9 @@ def on_pong(sim: SimState, event: ScheduledEvent) -> None:
     hop.upstream_report.num_others = event.upstream_report.num_others
     if sim.nodes[hop.upper].tier == EDGE:
         _copy_upstream_report(event.upstream_report, hop.upstream_report)
-    # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when the ping was sent.
+
+    # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when
+    # the ping was sent.
     if event.transfer != NONE:
         on_ack(sim, event.hop, event.transfer, event.at_s)
     elif event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):

@@ -1,8 +1,9 @@
 """The devices' view of the training job, which is updated when the weights of a round arrive.
 
-The job is federated: in each round, the device gets weights, takes tau gradient steps (local steps), and sends an update.
-The view is the part of an observation that describes this job.  job.py feeds it, with a column for each of N environments.
-A policy may choose tau.  That choice is due once in each round, and again when the last one is `TAU_VALID_S` old.
+The job is federated: in each round, the device gets weights, takes tau gradient steps (local
+steps), and sends an update. The view is the part of an observation that describes this job. job.py
+feeds it, with a column for each of N environments. A policy may choose tau. That choice is due once
+in each round, and again when the last one is `TAU_VALID_S` old.
 """
 
 from __future__ import annotations
@@ -12,19 +13,25 @@ import numpy as np
 from drlctl.runtime.training.federated.job_view import TAU_VALID_S
 
 _NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT = range(7)
-"""Rows of a round.  Its weights arrive at _LANDED.  _LASTED, _DROP (of the loss) and _DRIFT describe the round before it."""
+"""Rows of a round.
+
+Its weights arrive at _LANDED. _LASTED, _DROP (of the loss) and _DRIFT describe the round before it.
+"""
 
 
 class JobObserver:
     """The view of N devices, with the rows JOB_ROWS of envs/observation_batch.py.
 
-    It keeps the latest round and the one before, because a device still sees the earlier round until the new weights have landed.
+    It keeps the latest round and the one before, because a device still sees the earlier round
+    until the new weights have landed.
     """
 
     def __init__(self, num_envs: int) -> None:
         self._present, self._before = np.zeros((2, 7, num_envs))
         self._decided, self._decided_at_s = np.zeros((2, num_envs))
-        """[N] each: the number of the round in which a decision last set tau, and the time of that decision."""
+        """[N] each: the number of the round in which a decision last set tau, and the time of that
+        decision.
+        """
 
     def start(self, tau: np.ndarray, loss: np.ndarray) -> None:
         """Begin the first round, whose weights are on the device at time 0; `tau` and `loss` [N]."""
@@ -34,10 +41,17 @@ class JobObserver:
         self._before[:] = self._present
         self._decided[:] = -1.0
 
-    def begin(self, envs: np.ndarray, landed_s: np.ndarray, tau: np.ndarray, loss: np.ndarray, drift: np.ndarray) -> None:
+    def begin(
+        self,
+        envs: np.ndarray,
+        landed_s: np.ndarray,
+        tau: np.ndarray,
+        loss: np.ndarray,
+        drift: np.ndarray,
+    ) -> None:
         """Begin the next round of these environments, [n] each.
 
-        `landed_s`: arrival of its weights.  `drift`: client drift of the last round.
+        `landed_s`: arrival of its weights. `drift`: client drift of the last round.
         """
         before = self._present[:, envs]
         self._before[:, envs] = before
@@ -46,13 +60,21 @@ class JobObserver:
         drop = before[_LOSS] - loss
         self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift])
 
-    def observe(self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray) -> np.ndarray:
-        """The view at `now_s`, [10, N].  `steps_left`: local steps of the latest round that are not complete."""
+    def observe(
+        self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray
+    ) -> np.ndarray:
+        """The view at `now_s`, [10, N].
+
+        `steps_left`: local steps of the latest round that are not complete.
+        """
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present, self._before)
-        # The earlier round has no steps left.  The 1e-6 keeps a rounding error from hiding a complete step.
+        # The earlier round has no steps left. The 1e-6 keeps a rounding error from hiding a
+        # complete step.
         done = np.maximum(np.floor(known[_TAU] - np.where(landed, steps_left, 0.0) + 1e-6), 0.0)
-        is_tau_due = (known[_NUM_ROUNDS] > self._decided) | (now_s - self._decided_at_s >= TAU_VALID_S)
+        is_tau_due = (known[_NUM_ROUNDS] > self._decided) | (
+            now_s - self._decided_at_s >= TAU_VALID_S
+        )
         return np.stack(
             [
                 known[_NUM_ROUNDS],

@@ -1,19 +1,24 @@
-"""The event loop of one environment, and the entry points that run it for N environments. compiler.py compiles the entry points.
+"""The event loop of one environment, and the entry points that run it for N environments.
+compiler.py compiles the entry points.
 
-`EpisodeBatch` calls `advance_all` for each decision. In every environment, `_advance` then takes these steps:
+`EpisodeBatch` calls `advance_all` for each decision. In every environment, `_advance` then takes
+these steps:
 
 1. `_decide` applies the decision to the request that was observed last.
-2. `_run` handles timers, events, arrivals and background requests in the order of their times, until a device asks for a decision.
+2. `_run` handles timers, events, arrivals and background requests in the order of their times,
+   until a device asks for a decision.
 3. `_take_ended` writes the outcomes of the requests that have ended.
 4. `_observe` writes the observation of the request that the device asks about.
 
-Lists have a fixed size here. If one might overflow, `advance_all` returns early with that reason. The caller grows the list, and calls it
-again to go on. A fork is a copy of the environments, in which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
+Lists have a fixed size here. If one might overflow, `advance_all` returns early with that reason.
+The caller grows the list, and calls it again to go on. A fork is a copy of the environments, in
+which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
 
-`SimState` is the state of one environment here, and a `Turn` has the input and output arrays of one decision in all environments.
-A hop is the connection from a `lower` node to an `upper` one. A `Demand` has the work and the bytes that a request needs on its way.
-A request is open from its admission until it ends. Its `place` is its index in `sim.requests`.
-An exit path is a decision together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
+`SimState` is the state of one environment here, and a `Turn` has the input and output arrays of one
+decision in all environments. A hop is the connection from a `lower` node to an `upper` one. A
+`Demand` has the work and the bytes that a request needs on its way. A request is open from its
+admission until it ends. Its `place` is its index in `sim.requests`. An exit path is a decision
+together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
 Nodes are numbered tier by tier, so a downstream node `len(sim.devices)` is a device.
 """
 
@@ -23,7 +28,18 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from drlctl.envs.simulation.compiled import attempts, device, hops, local_steps, observation, pipeline, routing, servers, state, workers
+from drlctl.envs.simulation.compiled import (
+    attempts,
+    device,
+    hops,
+    local_steps,
+    observation,
+    pipeline,
+    routing,
+    servers,
+    state,
+    workers,
+)
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
 from drlctl.envs.simulation.compiled.state import (
     DEVICE,
@@ -41,14 +57,27 @@ from drlctl.envs.system import PREPARE_S
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.peers import heartbeat
 
-MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, MORE_ATTEMPTS, AGGREGATED = 1, 2, 4, 8, 16, 32
-"""The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
-_ARRIVAL, _BACKGROUND, _EVENT, _STEPS, _WORKER, _TICK, _DECISION = range(7)
-"""The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first.
+MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, MORE_ATTEMPTS, AGGREGATED = (
+    1,
+    2,
+    4,
+    8,
+    16,
+    32,
+)
+"""The reasons for an early return, as bits.
 
-_EVENT is an entry of the heap `sim.events`, _ARRIVAL a request of the workload, and _BACKGROUND one of another user. The rest are timers
-of a node: the local steps of a training round end (_STEPS), a computation ends (_WORKER), or a deadline, a heartbeat or a timer of
-the dispatcher is due (_TICK). _DECISION is the event DECIDED, which comes after all that the question has caused.
+AGGREGATED: a training round has ended, and the caller must set the work of the next.
+"""
+_ARRIVAL, _BACKGROUND, _EVENT, _STEPS, _WORKER, _TICK, _DECISION = range(7)
+"""The kinds of things that the loop handles.
+
+Of two that are due at the same time, the one with the smaller number comes first.
+
+_EVENT is an entry of the heap `sim.events`, _ARRIVAL a request of the workload, and _BACKGROUND one
+of another user. The rest are timers of a node: the local steps of a training round end (_STEPS), a
+computation ends (_WORKER), or a deadline, a heartbeat or a timer of the dispatcher is due (_TICK).
+_DECISION is the event DECIDED, which comes after all that the question has caused.
 """
 
 
@@ -61,12 +90,14 @@ def start_all(sims: SimStates, has_job: bool) -> None:
 def advance_all(sims: SimStates, turn: Turn, ended: Any, num_ended: int) -> tuple[int, int]:
     """Carry out the decisions, simulate until a device asks again, and observe its request.
 
-    Appends the requests that have ended to the first `num_ended` of `ended`. Returns the reasons for an early return, and the new number.
-    Each environment does all of this at once, while its state is in the processor's cache.
+    Appends the requests that have ended to the first `num_ended` of `ended`. Returns the reasons
+    for an early return, and the new number. Each environment does all of this at once, while its
+    state is in the processor's cache.
     """
     all_reasons = 0
     for index in range(len(sims.envs)):
-        # After an early return, skip the environments that have already observed their next request.
+        # After an early return, skip the environments that have already observed their next
+        # request.
         if sims.envs[index].num_observed <= turn.num_decided:
             reasons, num_ended = _advance(get_sim(sims, index), turn, index, ended, num_ended)
             all_reasons |= reasons
@@ -74,7 +105,9 @@ def advance_all(sims: SimStates, turn: Turn, ended: Any, num_ended: int) -> tupl
 
 
 def fork_all(sims: SimStates, forks: SimStates, waited_s: Any) -> None:
-    """Copy the state in use into `forks`, whose lists have the same sizes. A fork pauses the job and has only the decided requests.
+    """Copy the state in use into `forks`, whose lists have the same sizes.
+
+    A fork pauses the job and has only the decided requests.
 
     Writes into `waited_s` [N] how long the undecided ones have waited in total.
     """
@@ -84,7 +117,11 @@ def fork_all(sims: SimStates, forks: SimStates, waited_s: Any) -> None:
 
 
 def get_sim(sims: SimStates, index: int) -> SimState:
-    """One of the environments. Pass it on at once: numba inlines this function, and then drops assignments to items of its lists."""
+    """One of the environments.
+
+    Pass it on at once: numba inlines this function, and then drops assignments to items of its
+    lists.
+    """
     return SimState(
         sims.envs[index],
         sims.devices[index],
@@ -147,7 +184,8 @@ def _decide(sim: SimState, exit_path: int) -> None:
     demand = sim.demands[exit_path]
     request.exit_path = demand.cloud_path if sim.hops[request.hop].leads_to_cloud else exit_path
     if demand.top > DEVICE and accounts.is_used_up(sim.devices[request.node].balance.traffic):
-        request.exit_path = env.constants.first_backup  # the budget for traffic is spent, so the device computes
+        # The budget for traffic is spent, so the device computes.
+        request.exit_path = env.constants.first_backup
     if request.is_open:
         schedule(sim, state.DECIDED, request.hop, request.place, env.now_s + env.constants.base_s)
     else:  # the device has not admitted it
@@ -197,14 +235,17 @@ def _fork(sim: SimState, fork: SimState) -> float:
     _copy(sim.attempts, fork.attempts, env.num_attempts)
     _copy(sim.events, fork.events, env.num_events + 1)
     for node in range(len(sim.nodes)):
-        queue = sim.nodes[node]  # its running jobs are before position `first`, and the waiting ones from there on
+        # Its running jobs are before position `first`, and the waiting ones from there on.
+        queue = sim.nodes[node]
         for turn in range(queue.first - queue.num_running, queue.first + queue.num_waiting):
             place = turn & (len(sim.jobs[node]) - 1)  # a ring buffer whose size is a power of two
             fork.jobs[node][place] = sim.jobs[node][place]
+
     for hop in range(len(sim.hops)):
         _copy(sim.transfers[hop], fork.transfers[hop], sim.hops[hop].num_transfers)
     for node in range(len(sim.devices)):
         _copy(sim.size_errors[node], fork.size_errors[node], len(sim.size_errors[node]))
+
     fork.env.steps.last_s = -math.inf  # the training job counts as over
     fork.env.next_arrival = len(sim.arrivals) - 1  # its time is infinite
     fork.env.asked = NONE
@@ -226,7 +267,10 @@ def _copy(source: Any, target: Any, num: int) -> None:
 
 
 def _run(sim: SimState) -> int:
-    """Simulate until a device asks for a decision, or all requests have ended. Returns the reasons for an early return, or 0."""
+    """Simulate until a device asks for a decision, or all requests have ended.
+
+    Returns the reasons for an early return, or 0.
+    """
     env = sim.env
     while env.asked == NONE and (env.num_open or sim.arrivals[env.next_arrival].at_s < math.inf):
         reasons = _find_stop_reasons(sim)
@@ -241,7 +285,9 @@ def _run(sim: SimState) -> int:
 
 
 def _handle_next(sim: SimState) -> int:
-    """Advance to the next thing that is due, handle it, and return the node that must settle, or NONE."""
+    """Advance to the next thing that is due, handle it, and return the node that must settle, or
+    NONE.
+    """
     env = sim.env
     what, at_s = _find_next(sim)
     env.now_s = max(env.now_s, at_s)
@@ -287,15 +333,26 @@ def _take_step(sim: SimState, node: int) -> bool:
 def _find_stop_reasons(sim: SimState) -> int:
     """The reasons for an early return, as bits; 0 if the loop can go on.
 
-    Each list needs room for all that one pass of the loop can add. At worst, a node sends a Work or a Cancel for each attempt, a device
-    starts an attempt for each open request, or a request gets an option for each route and a backup.
+    Each list needs room for all that one pass of the loop can add. At worst, a node sends a Work or
+    a Cancel for each attempt, a device starts an attempt for each open request, or a request gets
+    an option for each route and a backup.
     """
     env = sim.env
-    reasons = MORE_EVENTS if env.num_events + env.num_attempts + 2 * len(sim.hops) + 6 > len(sim.events) else 0
-    reasons |= MORE_ATTEMPTS if env.num_attempts + env.constants.most_routes >= len(sim.attempts) else 0
+    reasons = (
+        MORE_EVENTS
+        if env.num_events + env.num_attempts + 2 * len(sim.hops) + 6 > len(sim.events)
+        else 0
+    )
+    reasons |= (
+        MORE_ATTEMPTS if env.num_attempts + env.constants.most_routes >= len(sim.attempts) else 0
+    )
     reasons |= MORE_REQUESTS if env.num_places == len(sim.requests) else 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(sim.jobs[0]) else 0
-    reasons |= MORE_TRANSFERS if env.most_transfers + env.most_open + env.constants.most_routes > len(sim.transfers[0]) else 0
+    reasons |= (
+        MORE_TRANSFERS
+        if env.most_transfers + env.most_open + env.constants.most_routes > len(sim.transfers[0])
+        else 0
+    )
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
@@ -304,16 +361,26 @@ def _find_next(sim: SimState) -> tuple[int, float]:
     env = sim.env
     first = sim.timers[1].what, sim.timers[1].at_s
     if env.num_events:
-        first = _pick_earlier(first, _DECISION if sim.events[1].kind == state.DECIDED else _EVENT, sim.events[1].at_s)
+        first = _pick_earlier(
+            first, _DECISION if sim.events[1].kind == state.DECIDED else _EVENT, sim.events[1].at_s
+        )
     first = _pick_earlier(first, _ARRIVAL, env.zero_s + sim.arrivals[env.next_arrival].at_s)
     return _pick_earlier(first, _BACKGROUND, env.zero_s + sim.background_s[env.next_background])
 
 
 def _plan(sim: SimState, node: int) -> None:
-    """Set a node's timer to its next due action. Each event changes the state of only one node, and the loop then calls this for it."""
-    tick_at_s = device.find_next_tick_at_s(sim, node) if node < len(sim.devices) else sim.nodes[node].expires_at_s
+    """Set a node's timer to its next due action.
+
+    Each event changes the state of only one node, and the loop then calls this for it.
+    """
+    tick_at_s = (
+        device.find_next_tick_at_s(sim, node)
+        if node < len(sim.devices)
+        else sim.nodes[node].expires_at_s
+    )
     for hop in hops.list_node_hops(sim, node):
         tick_at_s = min(tick_at_s, heartbeat.find_next_tick_at_s(sim.hops[hop].heartbeat))
+
     first = _pick_earlier((_WORKER, sim.nodes[node].done_at_s), _TICK, tick_at_s)
     if node == TRAINER:
         first = _pick_earlier(first, _STEPS, sim.env.steps.done_at_s)
@@ -328,7 +395,8 @@ def _pick_earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int
 
 def _on_event(sim: SimState, event: ScheduledEvent) -> int:
     """Handle an event, and return the node at which it happened."""
-    # state.py numbers the kinds in order: messages that go up (below PONG), messages that go down (PONG to LOSS), and then all others.
+    # state.py numbers the kinds in order: messages that go up (below PONG), messages that go down
+    # (PONG to LOSS), and then all others.
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(sim, event)
@@ -379,6 +447,7 @@ def _on_tick(sim: SimState, node: int) -> None:
         device.set_rest(sim, node)
     elif sim.nodes[node].expires_at_s <= sim.env.now_s:
         servers.expire(sim, node)
+
     for hop in hops.list_node_hops(sim, node):
         beat = sim.hops[hop].heartbeat
         if heartbeat.find_next_tick_at_s(beat) <= sim.env.now_s:

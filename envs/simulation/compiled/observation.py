@@ -1,7 +1,10 @@
-"""The device's observation of a request, in the compiled simulator. Live devices use runtime/core/device/observer.py.
+"""The device's observation of a request, in the compiled simulator.
 
-An observation is a list of numbers, `raw`. `SimState` is here the state of one environment (state.py). A hop is the link from a node to
-one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
+Live devices use runtime/core/device/observer.py.
+
+An observation is a list of numbers, `raw`. `SimState` is here the state of one environment
+(state.py). A hop is the link from a node to one above, with what the lower node knows: `estimate`
+of the link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
 """
 
 from __future__ import annotations
@@ -35,14 +38,18 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S
     UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15))
+CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (
+    len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15)
+)
 """The first rows of the groups that follow RAW_FIELDS, and the number of all rows.
 
-    CONTENTION   other devices' jobs on edge, wan and cloud; the number of other devices; this device's requests so far
+    CONTENTION   other devices' jobs on edge, wan and cloud; the number of other devices; this
+                 device's requests so far
     MACHINES     the time factors of edge and device, then their cores
     PRICES       the prices that the goals put on a miss, a byte and a joule
     MAY_SEND     1 unless the traffic budget is used up
-    OF_JOB       of a training job: the seconds of local steps that are left in this round, and the unacknowledged bytes of the update
+    OF_JOB       of a training job: the seconds of local steps that are left in this round, and the
+                 unacknowledged bytes of the update
 """
 
 
@@ -60,11 +67,15 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
+
     load, raw[UPLINK_BYTES], overdue_s = routing.describe_load(sim, request.hop, request)
     raw[WAN_BYTES] = load.wan_bytes
     update_bytes = _count_update_bytes(sim)
-    # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.
+
+    # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its
+    # lateness is not added.
     raw[UPLINK_OVERDUE] = 0.0 if update_bytes else overdue_s
+
     # The order matters: trends and contention read earlier rows.
     _observe_links(hop, env.now_s, raw)
     _observe_servers(hop, load, env.now_s, raw)
@@ -72,7 +83,9 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
     _observe_trends(state.trends, request.gap_s if has_gap else env.constants.deadline_s, raw)
     _observe_contention(hop, state.trends, raw)
     _observe_machines(sim, hop, raw)
-    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(hops.update_accounts(sim, node))
+    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(
+        hops.update_accounts(sim, node)
+    )
     raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
     raw[OF_JOB] = workers.compute_steps_left_s(env)
     raw[OF_JOB + 1] = update_bytes
@@ -81,9 +94,17 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
 def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[float]) -> None:
     report = uplink.upstream_report
     waiting = int(raw[EDGE_WAITING]), int(raw[CLOUD_WAITING])
-    jobs = compute_contention(report.others_share, report.cloud_share, report.mean_jobs, report.wan_jobs, report.cloud_jobs, *waiting)
+    jobs = compute_contention(
+        report.others_share,
+        report.cloud_share,
+        report.mean_jobs,
+        report.wan_jobs,
+        report.cloud_jobs,
+        *waiting,
+    )
     for row in range(len(jobs)):
         raw[CONTENTION + row] = jobs[row]
+
     raw[CONTENTION + len(jobs)] = report.num_others
     raw[CONTENTION + len(jobs) + 1] = trends.num_requests
 
@@ -98,7 +119,9 @@ def _observe_machines(sim: SimState, uplink: Hop, raw: MutableSequence[float]) -
 
 
 def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[float]) -> None:
-    averages = advance_averages(trends, gap_s, raw[UPLINK_RATE], raw[EDGE_BACKLOG], raw[NEIGHBOURS_LOAD])
+    averages = advance_averages(
+        trends, gap_s, raw[UPLINK_RATE], raw[EDGE_BACKLOG], raw[NEIGHBOURS_LOAD]
+    )
     trends.num_requests += 1
     raw[MEAN_GAP] = trends.gap_s = averages[0]
     raw[RECENT_GAP] = trends.recent_gap_s = averages[1]
@@ -116,7 +139,9 @@ def _observe_links(uplink: Hop, now_s: float, raw: MutableSequence[float]) -> No
     raw[WAN_RESPONSE] = uplink.upstream_report.wan_response_s
     raw[WAN_RATE] = uplink.upstream_report.wan_bytes_per_s
     raw[WAN_DELAY] = uplink.upstream_report.wan_delay_s
-    raw[WAN_AGE] = uplink.upstream_report.wan_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
+    raw[WAN_AGE] = uplink.upstream_report.wan_age_s + hops.compute_report_age_s(
+        uplink, uplink.pong_at_s, now_s
+    )
     raw[NEIGHBOURS_LOAD] = uplink.upstream_report.others_load
 
 
@@ -135,7 +160,9 @@ def _observe_servers(uplink: Hop, load: HopLoad, now_s: float, raw: MutableSeque
         raw[CLOUD_BACKLOG] = load.cloud_s
         raw[CLOUD_OWN] = load.num_in_cloud
         raw[CLOUD_WAITING] = uplink.upstream_report.cloud.num_waiting
-        raw[CLOUD_AGE] = uplink.upstream_report.cloud_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
+        raw[CLOUD_AGE] = uplink.upstream_report.cloud_age_s + hops.compute_report_age_s(
+            uplink, uplink.pong_at_s, now_s
+        )
     else:
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 

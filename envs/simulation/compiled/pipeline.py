@@ -2,8 +2,9 @@
 
     start --> queue --> compute --> send --> reply
 
-An attempt that ends joins the list `env.first_signal`, from which loop.py passes it to its device or server.
-While an attempt that goes upstream is LOCAL or UPSTREAM, it is in the list of its hop, and holds a share of the credits.
+An attempt that ends joins the list `env.first_signal`, from which loop.py passes it to its device
+or server. While an attempt that goes upstream is LOCAL or UPSTREAM, it is in the list of its hop,
+and holds a share of the credits.
 """
 
 from __future__ import annotations
@@ -37,9 +38,18 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
     if not demand.has_job[attempt.tier]:
         send(sim, attempt)
         return
+
     remainder_s = attempt.estimate.remainder_s
     work_s = attempts.compute_work_s(sim, attempt)
-    if workers.offer_job(sim, attempt.node, attempt.place, work_s, attempts.expect_work_s(sim, attempt), attempt.due_at_s, remainder_s):
+    if workers.offer_job(
+        sim,
+        attempt.node,
+        attempt.place,
+        work_s,
+        attempts.expect_work_s(sim, attempt),
+        attempt.due_at_s,
+        remainder_s,
+    ):
         _bind(sim, attempt, LOCAL)
     else:
         end(sim, attempt, REFUSAL)
@@ -65,38 +75,51 @@ def on_computed(sim: SimState, attempt: SimulatedAttempt) -> None:
 
 
 def send(sim: SimState, attempt: SimulatedAttempt) -> None:
-    """Send an attempt upstream, unless the node there is lost, or its response could not be back in time."""
+    """Send an attempt upstream, unless the node there is lost, or its response could not be back in
+    time.
+    """
     now_s = sim.env.now_s
     hop = sim.hops[attempt.hop]
     if not hop.heartbeat.is_reachable:
         end(sim, attempt, LOSS)
         return
+
     link = hop.estimate
     transfers = hops.get_transfers(sim, attempt.hop)
     num_bytes = attempts.count_bytes(sim, attempt, attempt.tier)
     sending_s = num_bytes / link.rate_bytes_per_s
     if attempt.tier == EDGE:
-        contention.add_job(hop.jobs, link_estimate.estimate_until_sent_s(link, transfers, now_s) + sending_s, now_s)
+        contention.add_job(
+            hop.jobs, link_estimate.estimate_until_sent_s(link, transfers, now_s) + sending_s, now_s
+        )
+
     round_trip_s = link_estimate.estimate_until_ack_s(link, transfers, num_bytes, now_s)
     left_s = attempt.due_at_s - now_s
     if round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S:
         end(sim, attempt, REFUSAL)
         return
+
     request = sim.requests[attempt.request]
     hops.forget_transfer(sim, attempt.hop, request.arrival)  # of an earlier attempt
     estimate = attempt.estimate
-    transfer = hops.add_transfer(sim, attempt.hop, request.arrival, num_bytes, estimate.expected_at_s)
+    transfer = hops.add_transfer(
+        sim, attempt.hop, request.arrival, num_bytes, estimate.expected_at_s
+    )
     work = hops.send_up(sim, attempt.hop, WORK, request.place, num_bytes)
     work.attempt = attempt.place
     slack_s = left_s - round_trip_s - estimate.upstream_s
-    work.time_s = link_estimate.convert_deadline_s(link, attempt.due_at_s, estimate.response_s, slack_s)
+    work.time_s = link_estimate.convert_deadline_s(
+        link, attempt.due_at_s, estimate.response_s, slack_s
+    )
     _bind(sim, attempt, UPSTREAM)
     if attempt.tier == DEVICE:
         constants = sim.env.constants
         transfer.budget_s = constants.deadline_s - estimate.local_s - estimate.upstream_s
         transfer.num_in_flight = hops.count_attempts(sim, hop)
         request.uplink_bytes += num_bytes
-        request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s
+        request.joules += (
+            constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s
+        )
         request.joules += hops.transmit(sim.env, sim.devices[attempt.node], sending_s)
 
 
@@ -104,7 +127,8 @@ def on_reply(sim: SimState, attempt: SimulatedAttempt, kind: int) -> None:
     """End the attempt to which a server has replied, unless it was cancelled."""
     if attempt.state != UPSTREAM:
         return
-    if attempt.acknowledged_at_s == math.inf:  # a failure has overtaken the response with its acknowledgement
+    # A failure has overtaken the response with its acknowledgement.
+    if attempt.acknowledged_at_s == math.inf:
         hops.forget_transfer(sim, attempt.hop, sim.requests[attempt.request].arrival)
     attempt.has_reply = True
     _note_end(sim, attempt, kind == RESULT)
@@ -153,7 +177,9 @@ def cancel(sim: SimState, attempt: SimulatedAttempt) -> None:
         workers.cancel_job(sim, attempt)
     else:
         _note_end(sim, attempt, has_response=False)
-        link_estimate.on_abandon(sim.hops[attempt.hop].estimate, attempt.estimate.response_s, sim.env.now_s)
+        link_estimate.on_abandon(
+            sim.hops[attempt.hop].estimate, attempt.estimate.response_s, sim.env.now_s
+        )
         heartbeat.hurry(sim.hops[attempt.hop].heartbeat, sim.env.now_s)
         hops.send_control(sim, attempt.hop, CANCEL, attempt.request).attempt = attempt.place
     _unbind(sim, attempt)

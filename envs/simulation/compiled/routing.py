@@ -1,8 +1,9 @@
 """A device's choice of a route in the compiled simulator, as in runtime/core/device/routes.py.
 
-The device updates its view of each usable route, and takes the one to which its routing rule gives the lowest score.
-A hop is the connection from a node to one above, so each hop of a device begins one route. The direct route leads straight to the cloud,
-which then takes the place of the edge. `SimState` is the state of one simulated environment here.
+The device updates its view of each usable route, and takes the one to which its routing rule gives
+the lowest score. A hop is the connection from a node to one above, so each hop of a device begins
+one route. The direct route leads straight to the cloud, which then takes the place of the edge.
+`SimState` is the state of one simulated environment here.
 """
 
 from __future__ import annotations
@@ -10,7 +11,18 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled import dispatcher, estimator, hops
-from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, LOCAL, NONE, UPLINK, WAN, Hop, SimState, SimulatedAttempt, SimulatedRequest
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    EDGE,
+    LOCAL,
+    NONE,
+    UPLINK,
+    WAN,
+    Hop,
+    SimState,
+    SimulatedAttempt,
+    SimulatedRequest,
+)
 from drlctl.runtime.core import routes
 from drlctl.runtime.core.peers.contention import compute_contention
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -35,6 +47,7 @@ def _choose_best_hop(sim: SimState, request: SimulatedRequest) -> int:
     num_usable = 0
     for hop in hops.list_node_hops(sim, node):
         num_usable += sim.hops[hop].heartbeat.is_reachable
+
     best = sim.nodes[node].first_hop
     least = math.inf
     index = 0
@@ -46,6 +59,7 @@ def _choose_best_hop(sim: SimState, request: SimulatedRequest) -> int:
             if score < least:
                 best = hop
                 least = score
+
     routes.note_choice(router, sim.hops[best].route)
     sim.hops[best].route.last_turn = router.turn
     return best
@@ -57,14 +71,26 @@ def note_offload(sim: SimState, attempt: SimulatedAttempt) -> None:
     usual = sim.devices[attempt.node].router.usual
     uplink_bytes = estimator.estimate_bytes(sim, attempt, UPLINK)
     if sim.hops[attempt.hop].leads_to_cloud:
-        routes.note_request(usual, uplink_bytes, demand.reference_s[CLOUD] / sim.env.constants.cloud_time_factor, 0, 0.0)
+        routes.note_request(
+            usual,
+            uplink_bytes,
+            demand.reference_s[CLOUD] / sim.env.constants.cloud_time_factor,
+            0,
+            0.0,
+        )
     else:
         wan_bytes = estimator.estimate_bytes(sim, attempt, WAN)
-        routes.note_request(usual, uplink_bytes, demand.reference_s[EDGE], wan_bytes, demand.reference_s[CLOUD])
+        routes.note_request(
+            usual, uplink_bytes, demand.reference_s[EDGE], wan_bytes, demand.reference_s[CLOUD]
+        )
 
 
-def describe_load(sim: SimState, index: int, request: SimulatedRequest) -> tuple[estimator.HopLoad, float, float]:
-    """What a request finds on a route, with the attempts that wait before it: the load, and the uplink's bytes and overdue time."""
+def describe_load(
+    sim: SimState, index: int, request: SimulatedRequest
+) -> tuple[estimator.HopLoad, float, float]:
+    """What a request finds on a route, with the attempts that wait before it: the load, and the
+    uplink's bytes and overdue time.
+    """
     hop = sim.hops[index]
     load = estimator.expect_load(sim, hop)
     _, unsent_bytes, edge_s, cloud_s = dispatcher.sum_waiting(sim, request, index)
@@ -75,12 +101,23 @@ def describe_load(sim: SimState, index: int, request: SimulatedRequest) -> tuple
             place = attempt.following
             if attempt.state == LOCAL:
                 unsent_bytes += attempt.estimate.uplink_bytes
+
     if hop.leads_to_cloud:
-        seen = estimator.HopLoad(load.cloud_s + cloud_s, 0.0, 0.0, 0.0, load.num_in_cloud, 0, 0, 0.0)
+        seen = estimator.HopLoad(
+            load.cloud_s + cloud_s, 0.0, 0.0, 0.0, load.num_in_cloud, 0, 0, 0.0
+        )
     else:
         seen = estimator.HopLoad(
-            load.edge_s + edge_s, load.cloud_s + cloud_s, 0.0, 0.0, load.num_on_edge, load.num_in_cloud, load.wan_bytes, 0.0
+            load.edge_s + edge_s,
+            load.cloud_s + cloud_s,
+            0.0,
+            0.0,
+            load.num_on_edge,
+            load.num_in_cloud,
+            load.wan_bytes,
+            0.0,
         )
+
     outstanding_bytes, overdue_s = hops.expect_queue(sim, index)
     return seen, outstanding_bytes + unsent_bytes, overdue_s
 
@@ -96,8 +133,11 @@ def _update_route(sim: SimState, index: int, request: SimulatedRequest) -> None:
     while place != NONE:
         route.num_own += 1
         place = sim.attempts[place].following
+
     route.edge.rate_bytes_per_s = hop.estimate.rate_bytes_per_s
-    route.edge.queue_s = uplink_bytes / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
+    route.edge.queue_s = (
+        uplink_bytes / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
+    )
     route.edge.delay_s = hop.estimate.delay_s
     route.edge.backlog_s = load.edge_s
     route.edge.time_factor = get_time_factor(sim, hop)
@@ -107,5 +147,8 @@ def _update_route(sim: SimState, index: int, request: SimulatedRequest) -> None:
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
     route.cloud.queue_s = load.wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     route.cloud.delay_s = report.wan_delay_s
+
     # Only the contention at the edge is needed, so the arguments for wan and cloud are 0.
-    route.edge_jobs = compute_contention(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]
+    route.edge_jobs = compute_contention(
+        report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0
+    )[0]

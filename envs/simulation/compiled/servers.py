@@ -1,7 +1,8 @@
 """The compiled simulator's edges and cloud, as in runtime/core/server.py.
 
-loop.py calls `on_work` when a request arrives at a server, and `reply` when the server's attempt has ended. `on_ping` answers a heartbeat
-with the server's reports. A hop is the connection from a `lower` node to an `upper` one.
+loop.py calls `on_work` when a request arrives at a server, and `reply` when the server's attempt
+has ended. `on_ping` answers a heartbeat with the server's reports. A hop is the connection from a
+`lower` node to an `upper` one.
 """
 
 from __future__ import annotations
@@ -28,20 +29,32 @@ from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
 
 
 def on_work(sim: SimState, event: ScheduledEvent) -> None:
-    """A request has arrived. The server holds a reference to it until it replies, or the sender cancels it."""
+    """A request has arrived.
+
+    The server holds a reference to it until it replies, or the sender cancels it.
+    """
     hop = sim.hops[event.hop]
     server = sim.nodes[hop.upper]
     sender = sim.attempts[event.attempt]
     use(sim, event.request)
-    attempt = attempts.allocate(sim, sim.requests[event.request], hop.upper, sender.path, server.first_hop)
+    attempt = attempts.allocate(
+        sim, sim.requests[event.request], hop.upper, sender.path, server.first_hop
+    )
     attempt.downstream = sender.place
     sender.upstream = attempt.place
     attempt.due_at_s = event.time_s
     server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.due_at_s))
     _note_arrival(sim, hop, attempt)
-    # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part of the other senders from both.
+
+    # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part
+    # of the other senders from both.
     demand = sim.demands[attempt.path]
-    load_s = workers.estimate_slowdown(server, event.at_s) * server.time_factor * demand.reference_s[server.tier] / server.cores
+    load_s = (
+        workers.estimate_slowdown(server, event.at_s)
+        * server.time_factor
+        * demand.reference_s[server.tier]
+        / server.cores
+    )
     server.offered_s += load_s
     hop.counted_s += load_s
     stay_s = workers.estimate_wait_s(sim, hop.upper, math.inf) + load_s if load_s else 0.0
@@ -100,7 +113,9 @@ def expire(sim: SimState, node: int) -> None:
 
 def reply(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Tell the sender how an attempt has ended."""
-    _send_with_receipt(sim, sim.attempts[attempt.downstream].hop, attempt.end, attempt.request).attempt = attempt.downstream
+    _send_with_receipt(
+        sim, sim.attempts[attempt.downstream].hop, attempt.end, attempt.request
+    ).attempt = attempt.downstream
     release(sim, attempt.request)
 
 
@@ -128,16 +143,23 @@ def on_ping(sim: SimState, event: ScheduledEvent) -> None:
     pong.was_alone = event.was_alone
     hop = sim.hops[event.hop]
     pong.upstream_report.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
-    pong.upstream_report.others_share = contention.compute_others_share(server.jobs, hop.upstream_jobs, now_s)
+    pong.upstream_report.others_share = contention.compute_others_share(
+        server.jobs, hop.upstream_jobs, now_s
+    )
     hop.window = contention.count_node(server.downstream, hop.window, now_s)
     pong.upstream_report.num_others = contention.count_others(server.downstream)
     if hop.lower >= len(sim.devices):  # only a device gets the rest of the report
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT * hop.heartbeat.period_s:
-        hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
+        hop.others_load = (
+            max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s)
+            if hop.counted_at_s > -math.inf
+            else 0.0
+        )
         # The next measurement counts only the work that others offer from now on.
         hop.counted_s = server.offered_s
         hop.counted_at_s = now_s
+
     pong.upstream_report.others_load = hop.others_load
     if server.tier == EDGE:
         _report_upstream(sim.hops[server.first_hop], now_s, pong.upstream_report)

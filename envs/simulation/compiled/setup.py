@@ -1,11 +1,14 @@
 """Constants of the compiled simulator: the demands of decisions, and measured predictions.
 
-Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
-example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
-backup decisions (runtime/core/device/failover.py) follow those of the actions, and then come those of actions that are moved to one server.
+Actions are indices into the cost model's decisions. Arrays have an entry for each exit path
+(envs/cost/exit_paths.py). An action and an example determine the exit path (`find_exit_paths`),
+because the profile has the exit of each example. The exit paths of the device's backup decisions
+(runtime/core/device/failover.py) follow those of the actions, and then come those of actions that
+are moved to one server.
 
-A demand is what an exit path needs: computing time on each tier, and bytes on each link.  On the direct route, a device reaches the cloud
-without an edge.  D is the number of decisions, V that of exit paths, and N that of requests.  A split is a part of the model's examples.
+A demand is what an exit path needs: computing time on each tier, and bytes on each link. On the
+direct route, a device reaches the cloud without an edge. D is the number of decisions, V that of
+exit paths, and N that of requests. A split is a part of the model's examples.
 """
 
 from __future__ import annotations
@@ -34,7 +37,14 @@ from drlctl.runtime.profiling.profile import Profile
 class Setup:
     """The constants of one scenario, profile, cost model and split."""
 
-    def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
+    def __init__(
+        self,
+        scenario: Scenario,
+        profile: Profile,
+        cost_model: CostModel,
+        split: str,
+        expected_error: bool,
+    ) -> None:
         self.scenario = scenario
         self.profile = profile
         self.num_actions = cost_model.num_decisions
@@ -52,8 +62,14 @@ class Setup:
         manifest = build_tier_manifests(profile, split)["device"]
         backups = list_backup_decisions(manifest, scenario.allowance)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in backups])
-        runnable = backups if self.backups_s.max() < np.inf else ()  # infinite if the profile has no times for the device
-        self.decisions = (*cost_model.decisions, *runnable, *_list_moved(cost_model.decisions, scenario, profile))
+
+        # Infinite if the profile has no times for the device.
+        runnable = backups if self.backups_s.max() < np.inf else ()
+        self.decisions = (
+            *cost_model.decisions,
+            *runnable,
+            *_list_moved(cost_model.decisions, scenario, profile),
+        )
         """All decisions that a device may carry out, the actions first."""
         all_paths = build_cost_model(profile, scenario, self.decisions, split)
         self.demands = build_demands(all_paths, profile, manifest)
@@ -63,14 +79,19 @@ class Setup:
         self.joules = np.array(all_paths.joules)
         """[V] energy from the profile's table; empty if it is modelled."""
         self.memory_bytes = np.array(all_paths.memory_bytes)
-        self.predictions = PredictionTables(all_paths, profile, split, expected_error, scenario.lossy.agreement or DEFAULT_AGREEMENT)
+        self.predictions = PredictionTables(
+            all_paths, profile, split, expected_error, scenario.lossy.agreement or DEFAULT_AGREEMENT
+        )
         if profile.files is None:
             sizes = None
         else:
             sizes = np.array(profile.files.num_bytes[split], dtype=np.float64)
+
         self.file_bytes = sizes
         """float64 [examples]: size of each image file, or None if inputs are tensors."""
-        self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.predictions.num_examples)
+        self.more_bytes = (
+            sizes - sizes.mean() if sizes is not None else np.zeros(self.predictions.num_examples)
+        )
         first_backup = cost_model.num_exit_paths if runnable else 0
         self.constants = _build_constants(scenario, profile, split, manifest, first_backup)
 
@@ -78,23 +99,41 @@ class Setup:
 def check_no_cascades(cost_model: CostModel) -> None:
     """Raise InvalidConfig for decisions that the compiled simulator cannot carry out."""
     if cost_model.escalations:
-        raise InvalidConfig("the compiled simulator has no cascades; use the event-driven one, or remove lossy.agreement")
+        raise InvalidConfig(
+            "the compiled simulator has no cascades; use the event-driven one, or remove"
+            " lossy.agreement"
+        )
 
 
-def _list_moved(actions: Sequence[Decision], scenario: Scenario, profile: Profile) -> list[Decision]:
-    """The further decisions that failover and the direct route make of the actions.  Raises InvalidProfile if that route lacks times."""
+def _list_moved(
+    actions: Sequence[Decision], scenario: Scenario, profile: Profile
+) -> list[Decision]:
+    """The further decisions that failover and the direct route make of the actions.
+
+    Raises InvalidProfile if that route lacks times.
+    """
 
     def can_run(decision: Decision) -> bool:
         return profile.variants[decision.variant].can_run(decision.cuts, profile.end(decision))
 
     pairs = [move_to_servers(action, profile) for action in actions]
-    if scenario.topology.has_direct_route and not (profile.has_cloud and all(can_run(in_cloud) for _, in_cloud in pairs)):
-        raise InvalidProfile("topology.cloud_uplink needs a cloud, but the profile lacks its times; remove that link")
+    if scenario.topology.has_direct_route and not (
+        profile.has_cloud and all(can_run(in_cloud) for _, in_cloud in pairs)
+    ):
+        raise InvalidProfile(
+            "topology.cloud_uplink needs a cloud, but the profile lacks its times; remove that link"
+        )
     known = set(actions)
-    return list(dict.fromkeys(moved for pair in pairs for moved in pair if moved not in known and can_run(moved)))
+    return list(
+        dict.fromkeys(
+            moved for pair in pairs for moved in pair if moved not in known and can_run(moved)
+        )
+    )
 
 
-def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int) -> Constants:
+def _build_constants(
+    scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int
+) -> Constants:
     topology = scenario.topology
     radio = topology.radio_power
     files = profile.files
@@ -105,7 +144,9 @@ def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest:
         requests_per_device=scenario.workload.num_requests,
         base_s=profile.overheads.base_s,
         max_in_flight=topology.max_in_flight,
-        most_routes=1 if topology.routing == "home" else topology.num_edges + topology.has_direct_route,
+        most_routes=1
+        if topology.routing == "home"
+        else topology.num_edges + topology.has_direct_route,
         idle_after_s=topology.idle_after_s,
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
@@ -128,25 +169,36 @@ def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest:
 class PredictionTables:
     """The exit path of each example under each decision, and whether its prediction is wrong.
 
-    `expected`: use the expected error in place of the measured prediction. `agreement`: the target of cascades.
+    `expected`: use the expected error in place of the measured prediction. `agreement`: the target
+    of cascades.
     """
 
-    def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool, agreement: float) -> None:
+    def __init__(
+        self, cost_model: CostModel, profile: Profile, split: str, expected: bool, agreement: float
+    ) -> None:
         self.num_examples = _count_examples(profile, split)
         owners = np.array(cost_model.exit_path_decision)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         """[D] the first exit path of each decision."""
         has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
-        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples, agreement) if has_early_exits else None
+        self._path_offsets = (
+            _find_path_offsets(cost_model, profile, split, self.num_examples, agreement)
+            if has_early_exits
+            else None
+        )
         self._expected = np.array(cost_model.expected_error) if expected else None
-        # Exit paths with the same predictions share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
+
+        # Exit paths with the same predictions share a row of `_wrong`, which is flat. `_start` [V]
+        # has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
         for exit_path, exit in enumerate(cost_model.exit_path_exit):
             decision = cost_model.exit_path_steps[exit_path]
             # A codec counts as lossless if the profile has no predictions of its own for it.
-            lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
+            lossless = split not in getattr(
+                profile.variants[decision.variant].codecs.get(decision.codec), "correct", {}
+            )
             if lossless:
                 key: tuple[object, ...] = (decision.variant, exit)
             else:
@@ -166,23 +218,39 @@ class PredictionTables:
 
     def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """1.0 if the prediction is wrong, else 0.0, or the expected error; [N]."""
-        return self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
+        return (
+            self._wrong[self._start[exit_paths] + examples]
+            if self._expected is None
+            else self._expected[exit_paths]
+        )
 
 
 def _count_examples(profile: Profile, split: str) -> int:
-    """Number of examples in the split.  Raises InvalidProfile unless it is the same for every variant and exit."""
-    sizes = {len(bits) for info in profile.variants.values() for bits in info.correct.get(split, ("",))}
+    """Number of examples in the split.
+
+    Raises InvalidProfile unless it is the same for every variant and exit.
+    """
+    sizes = {
+        len(bits) for info in profile.variants.values() for bits in info.correct.get(split, ("",))
+    }
     if len(sizes) != 1 or 0 in sizes:
-        raise InvalidProfile(f"all exits in the profile need equally many examples of split {split!r}, got {sorted(sizes)}")
+        raise InvalidProfile(
+            f"all exits in the profile need equally many examples of split {split!r}, got"
+            f" {sorted(sizes)}"
+        )
     return sizes.pop()
 
 
-def _find_path_offsets(cost_model: CostModel, profile: Profile, split: str, num_examples: int, agreement: float) -> np.ndarray:
+def _find_path_offsets(
+    cost_model: CostModel, profile: Profile, split: str, num_examples: int, agreement: float
+) -> np.ndarray:
     """uint8 [D, examples]: index of each example's exit path among those of the decision."""
     steps = np.zeros((cost_model.num_decisions, num_examples), dtype=np.uint8)
     for index, decision in enumerate(cost_model.decisions):
         if decision.first is not None:
             steps[index] = find_escalations(profile, decision.first, split, agreement)
         elif decision.early_exit:
-            steps[index] = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
+            steps[index] = np.minimum(
+                profile.read_exits_taken(decision.variant, split), decision.exit
+            )
     return steps

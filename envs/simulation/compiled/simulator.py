@@ -1,10 +1,13 @@
-"""The compiled simulator: N episodes of one scenario that advance together, by one decision per step.
+"""The compiled simulator: N episodes of one scenario that advance together, by one decision per
+step.
 
-For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  A step decides
-the request that a device asks about next, which need not be the oldest.  Every request takes one step, so all environments end together.
+For the features that it models (envs/simulation/supported.py), it gives the same latencies as the
+event-driven simulator. A step decides the request that a device asks about next, which need not be
+the oldest. Every request takes one step, so all environments end together.
 
-Drawing an episode is slow, so `reset` draws a pool of them.  The environments first play the episodes of their seeds.  Each later episode
-takes its workload from one random episode of the pool, and its links from another.
+Drawing an episode is slow, so `reset` draws a pool of them. The environments first play the
+episodes of their seeds. Each later episode takes its workload from one random episode of the pool,
+and its links from another.
 """
 
 from __future__ import annotations
@@ -29,11 +32,16 @@ from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 POOL_SIZE = 256
-"""Episodes in the pool for one device.  With D devices it has a D-th as many, but at least one for each distinct seed."""
+"""Episodes in the pool for one device.
+
+With D devices it has a D-th as many, but at least one for each distinct seed.
+"""
 
 
 class SimStep(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one step in N environments: all that happened between this decision and the next, or the end of the episode."""
+    """The result of one step in N environments: all that happened between this decision and the
+    next, or the end of the episode.
+    """
 
     raw: RawState
     """The next observations; after the end of an episode, the first ones of the next."""
@@ -46,19 +54,25 @@ class SimStep(msgspec.Struct, frozen=True, kw_only=True):
     job_reward: np.ndarray
     """[N] reward for `loss_drop`."""
     loss_drop: np.ndarray
-    """[N] decrease of the training job's loss; 0 without a job.  An episode's values sum to its first loss minus its last."""
+    """[N] decrease of the training job's loss; 0 without a job.
+
+    An episode's values sum to its first loss minus its last.
+    """
 
 
 class VectorSim:
-    """N simulated environments.  It needs numba.
+    """N simulated environments. It needs numba.
 
     `split`: part of the data set that the inputs are drawn from.
     `decisions`: the decisions of the actions; by default the scenario's action set.
-    `expected_error`: use expected errors in place of the measured prediction to each input.  This reduces the variance of the rewards.
-    `pool_size`: the number of device episodes that a reset draws.  Later episodes combine them.
+    `expected_error`: use expected errors in place of the measured prediction to each input. This
+    reduces the variance of the rewards.
+    `pool_size`: the number of device episodes that a reset draws. Later episodes combine them.
     `own_price`: the price of requests in place of the scenario's objective.
-    `varied_share`: the share of the episodes with other links and loads than the scenario's (envs/simulation/variation.py).
-    Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for decisions that it does not cover.
+    `varied_share`: the share of the episodes with other links and loads than the scenario's
+    (envs/simulation/variation.py).
+    Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for
+    decisions that it does not cover.
     """
 
     def __init__(
@@ -87,19 +101,29 @@ class VectorSim:
         """The seeds from which the pool was drawn."""
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
-        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
+        """Start the episodes of `seeds` [N].
 
-        `tau`: the rule that sets the training job's tau in these and later episodes; None: decisions set it.
+        Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
+
+        `tau`: the rule that sets the training job's tau in these and later episodes; None:
+        decisions set it.
         """
         first = [int(seed) for seed in seeds]
         if len(first) != self.num_envs:
-            raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
+            raise ValueError(
+                f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}"
+            )
+
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         rows = {seed: row for row, seed in enumerate(dict.fromkeys(first))}
         more = self._rng.integers(2**32, size=max(0, self._pool_size - len(rows)))
-        if first != self._drawn:  # evaluations run the same episodes many times, and drawing them can take longer than running them
+
+        # Evaluations run the same episodes many times, and drawing them can take longer than
+        # running them.
+        if first != self._drawn:
             self._pool = Pool(self._setup, [*rows, *more.tolist()], self._varied_share)
             self._drawn = first
+
         self._rows = np.array([rows[seed] for seed in first])
         self._tau = tau
         self._batch.start(self._pool, self._rows, self._rows, tau)
@@ -108,8 +132,9 @@ class VectorSim:
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
         """Decide the observed request of every environment: `actions` int [N].
 
-        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves the taus as they are.
-        The decision of an episode's last request also waits for all unfinished requests, and starts the next episode.
+        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves
+        the taus as they are. The decision of an episode's last request also waits for all
+        unfinished requests, and starts the next episode.
         """
         if tau_rows is not None:
             self._decide_taus(tau_rows)
@@ -121,8 +146,11 @@ class VectorSim:
             job_reward -= price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             # Environments with equal seeds have equal `_rows`, so they get the same draw.
-            workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))[:, self._rows]
+            workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))[
+                :, self._rows
+            ]
             self._batch.start(self._pool, workloads, links, self._tau)
+
         return SimStep(
             raw=self._batch.observe(),
             reward=job_reward - np.bincount(ended.env, ended.cost, self.num_envs),
@@ -136,7 +164,10 @@ class VectorSim:
         job = self.job
         traits = self.cost_model.job
         if job is None or traits is None:
-            raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
+            raise InvalidDecision(
+                "the scenario has no training job, so there is no tau to set; call step without"
+                " tau_rows"
+            )
         due = job.observed[JOB_ROW["tau_due"]] > 0
         job.decide(np.array(traits.taus)[np.asarray(rows, dtype=np.int64)], due, self.at_s)
 
@@ -168,7 +199,7 @@ class VectorSim:
     def pending_cost(self) -> np.ndarray:
         """[N] cost of the unfinished requests if no further requests come.
 
-        Minus this is a potential for reward shaping (Ng, Harada, Russell, ICML 1999).  With it, the reward of a decision contains its cost
-        at once, and the sum over an episode does not change.
+        Minus this is a potential for reward shaping (Ng, Harada, Russell, ICML 1999). With it, the
+        reward of a decision contains its cost at once, and the sum over an episode does not change.
         """
         return self._batch.compute_pending_cost()

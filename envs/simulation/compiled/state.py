@@ -1,10 +1,14 @@
-"""The state of a simulated environment. Each class becomes a record in an array, so that a copy of the arrays is a copy of the state.
+"""The state of a simulated environment.
 
-Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come first. A hop is the connection from
-a node to one above. Hops are numbered in the order of their lower nodes, the home edge of a device first.
-Times are on the same virtual clock as in the event-driven simulator: an episode starts at `Environment.zero_s`.
+Each class becomes a record in an array, so that a copy of the arrays is a copy of the state.
 
-Start reading at `SimState`, which holds all records of one environment. Elsewhere, a simulation state is a scenario with its profile.
+Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier, so the devices come
+first. A hop is the connection from a node to one above. Hops are numbered in the order of their
+lower nodes, the home edge of a device first. Times are on the same virtual clock as in the
+event-driven simulator: an episode starts at `Environment.zero_s`.
+
+Start reading at `SimState`, which holds all records of one environment. Elsewhere, a simulation
+state is a scenario with its profile.
 """
 
 from __future__ import annotations
@@ -21,7 +25,12 @@ from drlctl.runtime.core.accounts import Accounts
 from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.core.peers.contention import NodeCount, RecentJobs
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
-from drlctl.runtime.core.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
+from drlctl.runtime.core.peers.link_estimate import (
+    UNKNOWN_AGE_S,
+    UNKNOWN_RATE_BYTES_PER_S,
+    LinkEstimate,
+    Transfer,
+)
 from drlctl.runtime.core.routes import Route, Router
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
@@ -33,10 +42,32 @@ NONE = -1
 """In place of an index: no request, attempt or exit path."""
 TRAINER = 0
 """The device that takes part in a training job, and its hop."""
-WORK, CANCEL, PING, PROBE, PONG, RESULT, REFUSAL, LOSS, DECIDED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(13)
-"""Kinds of events. Those up to LOSS are messages on a hop, and from PONG on they go down. LOSS is the Failure `peer_lost`."""
+(
+    WORK,
+    CANCEL,
+    PING,
+    PROBE,
+    PONG,
+    RESULT,
+    REFUSAL,
+    LOSS,
+    DECIDED,
+    START,
+    UPDATE_ACK,
+    AGGREGATION,
+    WEIGHTS,
+) = range(13)
+"""Kinds of events.
+
+Those up to LOSS are messages on a hop, and from PONG on they go down. LOSS is the Failure
+`peer_lost`.
+"""
 NEW, WAITING, LOCAL, UPSTREAM, ENDING, ENDED = range(6)
-"""States of an attempt. WAITING: for a credit. LOCAL: queued or computing on its node. ENDING: its node has yet to handle its end."""
+"""States of an attempt.
+
+WAITING: for a credit. LOCAL: queued or computing on its node. ENDING: its node has yet to handle
+its end.
+"""
 
 
 @dataclass(slots=True)
@@ -76,7 +107,10 @@ class Constants:
 
 @dataclass(slots=True)
 class Demand:
-    """What an exit path needs of each tier and hop. Nodes know only the fields from `top` on, which describe its decision."""
+    """What an exit path needs of each tier and hop.
+
+    Nodes know only the fields from `top` on, which describe its decision.
+    """
 
     exit_tier: int
     has_job: Annotated[list[bool], 3]
@@ -85,10 +119,14 @@ class Demand:
     sent_bytes: Annotated[list[float], 2]
     work_s_per_byte: Annotated[list[float], 3]
     sent_bytes_per_byte: Annotated[list[float], 2]
-    """The changes of `work_s` and `sent_bytes` for each byte by which an image file is larger than the mean."""
+    """The changes of `work_s` and `sent_bytes` for each byte by which an image file is larger than
+    the mean.
+    """
     edge_path: int
     cloud_path: int
-    """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the profile has no times for that."""
+    """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the
+    profile has no times for that.
+    """
 
     top: int
     has_stages: Annotated[list[bool], 3]
@@ -115,13 +153,20 @@ class DrawnArrival:
 
 @dataclass(slots=True)
 class SimulatedRequest:
-    """A request, from its arrival until no node has it. Events and attempts refer to it by its `place` in `SimState.requests`."""
+    """A request, from its arrival until no node has it.
+
+    Events and attempts refer to it by its `place` in `SimState.requests`.
+    """
 
     place: int
     following: int
-    """The place of the next entry in this request's linked list: its device's open requests, the ended ones, or the free places."""
+    """The place of the next entry in this request's linked list: its device's open requests, the
+    ended ones, or the free places.
+    """
     num_users: int
-    """Reference count: the events, servers and receipts that refer to the request, plus 1 until the caller has its outcome."""
+    """Reference count: the events, servers and receipts that refer to the request, plus 1 until the
+    caller has its outcome.
+    """
     number: int
     """The request's index among those of its device."""
     node: int
@@ -183,7 +228,10 @@ class SimulatedAttempt:
     busy_s: float
     """Time that a worker has spent on it."""
     acknowledged_at_s: float
-    """When an immediate acknowledgement of its Work would have arrived; infinite until a receipt tells that."""
+    """When an immediate acknowledgement of its Work would have arrived.
+
+    It is infinite until a receipt tells that.
+    """
     arrived_at_s: float
     next_arrival: int
     """On a server, when its Work arrived, and the next attempt in the same receipt."""
@@ -236,7 +284,11 @@ class QueuedJob:
 
 @dataclass(slots=True)
 class NodeWorkers:
-    """The workers of a node. Its jobs are a ring in `SimState.jobs`: those that run are before `first`, and those that wait from there on."""
+    """The workers of a node.
+
+    Its jobs are a ring in `SimState.jobs`: those that run are before `first`, and those that wait
+    from there on.
+    """
 
     tier: int
     first_hop: int
@@ -244,7 +296,9 @@ class NodeWorkers:
     time_factor: float
     cores: int
     speedup: float
-    """A job that does not start alone takes this many times its `work_s`, because it lacks the other cores."""
+    """A job that does not start alone takes this many times its `work_s`, because it lacks the
+    other cores.
+    """
     max_waiting: int
     jobs: RecentJobs
     downstream: NodeCount
@@ -291,7 +345,10 @@ class QueueReport:
 
 @dataclass(slots=True)
 class UpstreamReport:
-    """The contents of a Pong besides the node's own queue. A Pong from the cloud has only the first four fields."""
+    """The contents of a Pong besides the node's own queue.
+
+    A Pong from the cloud has only the first four fields.
+    """
 
     mean_jobs: float = 0.0
     others_share: float = 0.0
@@ -325,7 +382,9 @@ class ScheduledEvent:
     time_s: float
     """For work, when its response must leave. For a ping or pong, when the ping was sent."""
     was_alone: bool
-    """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent the ping."""
+    """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent
+    the ping.
+    """
     sent_at_s: float
     first_arrival: int
     queue: QueueReport
@@ -391,7 +450,8 @@ class Hop:
     """For a device's hop, the state of its route at the device's last choice of a route."""
 
     counted_s: float = 0.0
-    """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`."""
+    """The part of the upper node's `offered_s` that came over this hop, or before `counted_at_s`.
+    """
     counted_at_s: float = -math.inf
     others_load: float = 0.0
     window: int = -1
@@ -479,7 +539,10 @@ class Environment:
     now_s: float = 0.0
     num_events: int = 0
     num_scheduled: int = 0
-    """All events so far, which gives each its `order`. `num_events` counts only those in the heap."""
+    """All events so far, which gives each its `order`.
+
+    `num_events` counts only those in the heap.
+    """
     next_background: int = 0
     """Index into `SimState.background_s`, where each episode ends with an infinite time."""
     next_arrival: int = 0
@@ -502,7 +565,10 @@ class Environment:
     """That node's attempts in the state ENDING."""
 
     most_open: int = 0
-    """Peak number of open requests on one device. With `most_jobs` and `most_transfers`, it tells when the lists must grow."""
+    """Peak number of open requests on one device.
+
+    With `most_jobs` and `most_transfers`, it tells when the lists must grow.
+    """
     most_jobs: int = 0
     most_transfers: int = 0
 
@@ -515,7 +581,10 @@ class SimState(NamedTuple):
     nodes: list[NodeWorkers]
     hops: list[Hop]
     timers: list[NodeTimer]
-    """A tree from index 1 on. Its second half has the timers of the nodes, and each parent is the earlier of its two children."""
+    """A tree from index 1 on.
+
+    Its second half has the timers of the nodes, and each parent is the earlier of its two children.
+    """
     requests: list[SimulatedRequest]
     attempts: list[SimulatedAttempt]
     events: list[ScheduledEvent]
@@ -525,7 +594,9 @@ class SimState(NamedTuple):
     transfers: list[list[NumberedTransfer]]
     """For each hop, the unacknowledged payloads, the oldest first."""
     size_errors: list[MutableSequence[float]]
-    """For each device, the bytes by which it has found compressed payloads to exceed `Demand.expected_bytes`."""
+    """For each device, the bytes by which it has found compressed payloads to exceed
+    `Demand.expected_bytes`.
+    """
     rates: Sequence[float]
     demands: Sequence[Demand]
     arrivals: Sequence[DrawnArrival]
@@ -537,7 +608,10 @@ class SimState(NamedTuple):
 
 
 class SimStates(NamedTuple):
-    """The fields of Simulation state for N environments. The fields in STATE are arrays [N, ...]."""
+    """The fields of Simulation state for N environments.
+
+    The fields in STATE are arrays [N, ...].
+    """
 
     envs: Any
     devices: Any
@@ -570,7 +644,9 @@ class Turn(NamedTuple):
     at_s: Any
     """[N] output: the times of the observations, since the start of the episode."""
     observed: Any
-    """[N, observation.SIZE] zeros, into which the loop writes the observations of the next requests."""
+    """[N, observation.SIZE] zeros, into which the loop writes the observations of the next
+    requests.
+    """
 
 
 STATE = SimStates._fields[: SimStates._fields.index("rates")]
@@ -584,10 +660,18 @@ def make_dtype(kind: Any) -> np.dtype[Any]:
         if get_origin(inner) is not list:
             return make_dtype(inner)
         (item,) = get_args(inner)
-        return np.dtype((np.uint8 if item is bool else make_dtype(item), size))  # numba has no arrays of bool in records
+        # numba has no arrays of bool in records.
+        return np.dtype((np.uint8 if item is bool else make_dtype(item), size))
     if kind in (bool, int, float):
         return np.dtype({bool: np.bool_, int: np.int64, float: np.float64}[kind])
-    return np.dtype([(name, make_dtype(hint)) for name, hint in get_type_hints(kind, include_extras=True).items()], align=True)
+
+    return np.dtype(
+        [
+            (name, make_dtype(hint))
+            for name, hint in get_type_hints(kind, include_extras=True).items()
+        ],
+        align=True,
+    )
 
 
 def pack_records(values: Sequence[Any]) -> np.ndarray:

@@ -1,21 +1,34 @@
-"""The workers of the nodes in the compiled simulator. Each computes one job at a time, and the earliest deadline starts first.
+"""The workers of the nodes in the compiled simulator.
 
-A job is one attempt's computation on one node, as in runtime/core/queue. `SimState` is here the state of one simulated environment.
-`work_s` is the duration of a job that runs alone on several threads. `workers.done_at_s` is when the next running job ends.
+Each computes one job at a time, and the earliest deadline starts first.
 
-A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps around:
+A job is one attempt's computation on one node, as in runtime/core/queue. `SimState` is here the
+state of one simulated environment. `work_s` is the duration of a job that runs alone on several
+threads. `workers.done_at_s` is when the next running job ends.
+
+A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps
+around:
 
     first - num_running ... first - 1      the jobs that run
     first ... first + num_waiting - 1      the jobs that wait
 
-The last functions keep the time of a training job's local steps, which run only while the device computes no request.
+The last functions keep the time of a training job's local steps, which run only while the device
+computes no request.
 """
 
 from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled.state import NONE, TRAINER, Environment, NodeWorkers, QueuedJob, SimState, SimulatedAttempt
+from drlctl.envs.simulation.compiled.state import (
+    NONE,
+    TRAINER,
+    Environment,
+    NodeWorkers,
+    QueuedJob,
+    SimState,
+    SimulatedAttempt,
+)
 from drlctl.runtime.core.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 
 
@@ -26,30 +39,45 @@ def estimate_slowdown(workers: NodeWorkers, now_s: float) -> float:
 
 def estimate_least_slowdown(workers: NodeWorkers, now_s: float) -> float:
     """An optimistic estimate of the slowdown, on which refusals are based."""
-    return min(workers.slowdown, workers.latest_slowdown) if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+    return (
+        min(workers.slowdown, workers.latest_slowdown)
+        if now_s - workers.paced_at_s <= CURRENT_S
+        else 1.0
+    )
 
 
 def estimate_wait_s(sim: SimState, node: int, expires_at_s: float) -> float:
-    """Expected seconds until a further job with this deadline would start. With an infinite one, this is the backlog."""
+    """Expected seconds until a further job with this deadline would start.
+
+    With an infinite one, this is the backlog.
+    """
     now_s = sim.env.now_s
     workers = sim.nodes[node]
     num_idle = workers.cores - workers.num_running
     if workers.num_waiting < num_idle:
         return 0.0
+
     slowdown = estimate_slowdown(workers, now_s)
     ahead_s = _find_turn(sim, node, expires_at_s)[1]
     free_in_s = math.inf
     if num_idle:  # each idle worker is about to take a waiting job of the mean duration
         free_in_s = ahead_s / workers.num_waiting
         ahead_s -= num_idle * free_in_s
+
     for turn in range(workers.first - workers.num_running, workers.first):
         job = get_job(sim, node, turn)
-        free_in_s = min(free_in_s, 0.0 if job.is_cancelled else slowdown * job.expected_s - (now_s - job.started_at_s))
+        free_in_s = min(
+            free_in_s,
+            0.0 if job.is_cancelled else slowdown * job.expected_s - (now_s - job.started_at_s),
+        )
     return max(0.0, free_in_s) + max(0.0, ahead_s) / workers.cores
 
 
 def _find_turn(sim: SimState, node: int, expires_at_s: float) -> tuple[int, float]:
-    """Where a job with this deadline would wait, and the expected seconds before it. The jobs of other users keep their places."""
+    """Where a job with this deadline would wait, and the expected seconds before it.
+
+    The jobs of other users keep their places.
+    """
     workers = sim.nodes[node]
     ahead_s = workers.waiting_s
     for turn in range(workers.first + workers.num_waiting, workers.first, -1):
@@ -60,18 +88,35 @@ def _find_turn(sim: SimState, node: int, expires_at_s: float) -> tuple[int, floa
     return workers.first, 0.0
 
 
-def offer_job(sim: SimState, node: int, attempt: int, work_s: float, expected_s: float, expires_at_s: float, remainder_s: float) -> bool:
+def offer_job(
+    sim: SimState,
+    node: int,
+    attempt: int,
+    work_s: float,
+    expected_s: float,
+    expires_at_s: float,
+    remainder_s: float,
+) -> bool:
     """Queue a job whose request needs `remainder_s` after it. False if the node refuses it."""
     env = sim.env
     workers = sim.nodes[node]
-    slack_s = expires_at_s - remainder_s - env.now_s - estimate_least_slowdown(workers, env.now_s) * expected_s
-    if workers.num_waiting >= workers.max_waiting or estimate_wait_s(sim, node, expires_at_s) > compute_max_wait_s(slack_s):
+    slack_s = (
+        expires_at_s
+        - remainder_s
+        - env.now_s
+        - estimate_least_slowdown(workers, env.now_s) * expected_s
+    )
+    if workers.num_waiting >= workers.max_waiting or estimate_wait_s(
+        sim, node, expires_at_s
+    ) > compute_max_wait_s(slack_s):
         return False
     if not (workers.num_running or workers.num_waiting):
         workers.first = 0  # so that only the start of a long ring is in the processor's cache
+
     turn = _find_turn(sim, node, expires_at_s)[0]
     for later in range(workers.first + workers.num_waiting, turn, -1):
         _move(sim, node, later - 1, later)
+
     job = get_job(sim, node, turn)
     job.attempt = attempt
     job.work_s = work_s
@@ -80,7 +125,9 @@ def offer_job(sim: SimState, node: int, attempt: int, work_s: float, expected_s:
     job.expires_at_s = expires_at_s
     job.due_at_s = expires_at_s - remainder_s
     job.is_cancelled = False
-    job.updates_slowdown = expected_s > 0 and (attempt == NONE or sim.demands[sim.attempts[attempt].path].has_stages[workers.tier] > 0)
+    job.updates_slowdown = expected_s > 0 and (
+        attempt == NONE or sim.demands[sim.attempts[attempt].path].has_stages[workers.tier] > 0
+    )
     workers.num_waiting += 1
     workers.num_wanted += 1
     workers.waiting_s += job.paced_s
@@ -100,7 +147,10 @@ def _move(sim: SimState, node: int, source: int, target: int) -> None:
 
 
 def start_or_drop(sim: SimState, node: int) -> int:
-    """Start the first waiting job on an idle worker, and return NONE. If it would end too late, drop it and return its attempt."""
+    """Start the first waiting job on an idle worker, and return NONE.
+
+    If it would end too late, drop it and return its attempt.
+    """
     env = sim.env
     workers = sim.nodes[node]
     job = get_job(sim, node, workers.first)
@@ -109,12 +159,16 @@ def start_or_drop(sim: SimState, node: int) -> int:
         attempt = job.attempt
         _drop(sim, node, workers.first)
         return attempt
+
     _end_wait(workers, job)
     job.started_at_s = env.now_s
     step = workers.first_step + int(env.now_s / env.constants.speed_step_s)
     work_s = job.work_s * sim.time_factors[step % len(sim.time_factors)][workers.tier]
+
     # A job that is not alone has only one thread, and so takes `speedup` times as long.
-    job.done_at_s = env.now_s + work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
+    job.done_at_s = env.now_s + work_s * (
+        workers.speedup if workers.num_running or workers.num_waiting else 1.0
+    )
     workers.first += 1
     workers.num_running += 1
     workers.done_at_s = min(workers.done_at_s, job.done_at_s)
@@ -142,9 +196,11 @@ def cancel_job(sim: SimState, attempt: SimulatedAttempt) -> None:
     turn = workers.first - workers.num_running
     while get_job(sim, attempt.node, turn).attempt != attempt.place:
         turn += 1
+
     if turn >= workers.first:
         _drop(sim, attempt.node, turn)
         return
+
     job = get_job(sim, attempt.node, turn)
     job.attempt = NONE
     job.is_cancelled = True
@@ -160,20 +216,26 @@ def finish_job(sim: SimState, node: int) -> int:
     turn = lowest = workers.first - workers.num_running
     while get_job(sim, node, turn).done_at_s > workers.done_at_s:
         turn += 1
+
     job = get_job(sim, node, turn)
     attempt = job.attempt
     took_s = job.done_at_s - job.started_at_s
     if attempt != NONE:
         sim.attempts[attempt].busy_s = took_s
+
     # A job that was cut short shows only that the node is at least this slow.
-    if job.updates_slowdown and (not job.is_cancelled or took_s > workers.slowdown * job.expected_s):
+    if job.updates_slowdown and (
+        not job.is_cancelled or took_s > workers.slowdown * job.expected_s
+    ):
         workers.latest_slowdown = took_s / job.expected_s
         workers.slowdown *= 1 + SMOOTHING * min(workers.latest_slowdown / workers.slowdown - 1, 1.0)
         workers.paced_at_s = job.done_at_s
+
     workers.num_wanted -= not job.is_cancelled
     workers.num_running -= 1
     for later in range(turn, lowest, -1):  # close the gap
         _move(sim, node, later - 1, later)
+
     workers.done_at_s = math.inf
     for other in range(lowest + 1, workers.first):
         workers.done_at_s = min(workers.done_at_s, get_job(sim, node, other).done_at_s)

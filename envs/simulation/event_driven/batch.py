@@ -1,4 +1,6 @@
-"""N event-driven episodes that advance together, for training on scenarios that VectorSim does not model."""
+"""N event-driven episodes that advance together, for training on scenarios that VectorSim does not
+model.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import CONSTRAINED, JobProgress, OutcomeQuantities, OwnPrice, price_job, price_terms
+from drlctl.envs.objective import (
+    CONSTRAINED,
+    JobProgress,
+    OutcomeQuantities,
+    OwnPrice,
+    price_job,
+    price_terms,
+)
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -26,12 +35,16 @@ from drlctl.runtime.profiling.profile import Profile
 
 
 class EventSim:
-    """N simulated environments.  Each step decides one request in each of them.  When the episodes end, new ones start at once.
+    """N simulated environments.
 
-    `expected_error`: a wrong prediction counts by its probability.  `varied_share`: the share of episodes with other links and loads than
-    the scenario's.  Arguments, methods and errors are those of VectorSim, the compiled simulator, with these differences:
+    Each step decides one request in each of them. When the episodes end, new ones start at once.
 
-    Every episode has its own seed, so `pool_size` has no effect.  `pending_cost` is the sum of the predictions.
+    `expected_error`: a wrong prediction counts by its probability. `varied_share`: the share of
+    episodes with other links and loads than the scenario's. Arguments, methods and errors are those
+    of VectorSim, the compiled simulator, with these differences:
+
+    Every episode has its own seed, so `pool_size` has no effect. `pending_cost` is the sum of the
+    predictions.
     """
 
     def __init__(
@@ -62,23 +75,32 @@ class EventSim:
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
-        """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
+        """Start the episodes of `seeds` [N].
 
-        `tau`: the rule that sets the training job's tau in these and later episodes; None: decisions set it.
+        Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
+
+        `tau`: the rule that sets the training job's tau in these and later episodes; None:
+        decisions set it.
         """
         first = [int(seed) for seed in seeds]
         if len(first) != self.num_envs:
-            raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
+            raise ValueError(
+                f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}"
+            )
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         self._rows = [first.index(seed) for seed in first]
-        """For each environment, the first one with the same seed.  The two get the same seeds for later episodes too."""
+        """For each environment, the first one with the same seed.
+
+        The two get the same seeds for later episodes too.
+        """
         self._tau = tau
         return self._start(first)
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
         """Decide the observed request of every environment: `actions` int [N].
 
-        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves the taus as they are.
+        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves
+        the taus as they are.
         """
         taus = self._list_due_taus(tau_rows)
         chosen = np.asarray(actions, dtype=np.int64)
@@ -88,20 +110,28 @@ class EventSim:
                 request_id = request.observation.request_id
                 self._actions[env][request_id] = action
                 waited_s = self.cost_model.deadline_s - request.observation.deadline_s
-                self._pending[env][request_id] = predicted[env] + self.cost_model.objective.latency_per_s * waited_s
+                self._pending[env][request_id] = (
+                    predicted[env] + self.cost_model.objective.latency_per_s * waited_s
+                )
                 decision = self.decisions[action]
                 tau = taus[env]
-                self._episodes[env].decide(request_id, decision if tau is None else replace(decision, tau=tau))
+                self._episodes[env].decide(
+                    request_id, decision if tau is None else replace(decision, tau=tau)
+                )
+
         self._index += 1
         over = self._index == self.num_requests
         requests = [episode.take_next_request() for episode in self._episodes]
         ended = self._take_ended()
         loss_drop = np.array([episode.take_loss_drop() for episode in self._episodes])
-        job_reward = np.zeros(self.num_envs) - price_job(self.cost_model.objective, JobProgress(loss_drop))
+        job_reward = np.zeros(self.num_envs) - price_job(
+            self.cost_model.objective, JobProgress(loss_drop)
+        )
         if over:
             raw = self._start(self._rng.integers(2**32, size=self.num_envs)[self._rows].tolist())
         else:
             raw = self._observe(requests)
+
         return SimStep(
             raw=raw,
             reward=job_reward - np.bincount(ended.env, ended.cost, self.num_envs),
@@ -117,13 +147,24 @@ class EventSim:
             return [None] * self.num_envs
         traits = self.cost_model.job
         if traits is None:
-            raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
+            raise InvalidDecision(
+                "the scenario has no training job, so there is no tau to set; call step without"
+                " tau_rows"
+            )
+
         jobs = [request.observation.job for request in self._requests]
-        return [traits.taus[row] if job is not None and job.tau_due else None for job, row in zip(jobs, rows.tolist(), strict=True)]
+        return [
+            traits.taus[row] if job is not None and job.tau_due else None
+            for job, row in zip(jobs, rows.tolist(), strict=True)
+        ]
 
     def list_accounts(self) -> list[Accounts]:
         """The accounts of all devices in all environments."""
-        return [client.machine.ledger.balance for episode in self._episodes for client in episode.clients]
+        return [
+            client.machine.ledger.balance
+            for episode in self._episodes
+            for client in episode.clients
+        ]
 
     @property
     def request_ids(self) -> np.ndarray:
@@ -132,36 +173,51 @@ class EventSim:
 
     @property
     def pending_cost(self) -> np.ndarray:
-        """[N] cost of the unfinished requests as predicted at their decisions, and of the latency so far of the undecided ones.
+        """[N] cost of the unfinished requests as predicted at their decisions, and of the latency
+        so far of the undecided ones.
 
         Minus this is a potential for reward shaping, because it is 0 before and after an episode.
         """
         per_s = self.cost_model.objective.latency_per_s
         pairs = zip(self._pending, self._episodes, strict=True)
-        return np.array([sum(pending.values()) + per_s * episode.sum_waited_s() for pending, episode in pairs], dtype=np.float64)
+        return np.array(
+            [sum(pending.values()) + per_s * episode.sum_waited_s() for pending, episode in pairs],
+            dtype=np.float64,
+        )
 
     # ------------------------------------------------------------ episodes
 
     def _start(self, seeds: Sequence[int]) -> RawState:
-        self._episodes = [EventEpisode(self._constants.vary_episode(seed, self._varied_share), seed, self._tau) for seed in seeds]
+        self._episodes = [
+            EventEpisode(self._constants.vary_episode(seed, self._varied_share), seed, self._tau)
+            for seed in seeds
+        ]
         self._actions: list[dict[int, int]] = [{} for _ in seeds]
         self._pending: list[dict[int, float]] = [{} for _ in seeds]
         self._index = 0
         return self._observe([episode.take_next_request() for episode in self._episodes])
 
     def _observe(self, requests: Sequence[ArrivedRequest | None]) -> RawState:
-        """The observations of the next requests.  Call it only before the end of the episode."""
+        """The observations of the next requests. Call it only before the end of the episode."""
         self._requests = [request for request in requests if request is not None]
         assert len(self._requests) == self.num_envs, "every request takes exactly one step"
         self._raw = RawState.from_observations([request.observation for request in self._requests])
         return self._raw
 
     def _take_ended(self) -> EndedBatch:
-        found = [(env, outcome) for env, episode in enumerate(self._episodes) for outcome in episode.take_ended()]
+        found = [
+            (env, outcome)
+            for env, episode in enumerate(self._episodes)
+            for outcome in episode.take_ended()
+        ]
         for env, outcome in found:
             self._pending[env].pop(outcome.request_id, None)
+
         wrong = self._compute_errors(found).tolist()
-        quantities = [OutcomeQuantities(one, probability) for (_, one), probability in zip(found, wrong, strict=True)]
+        quantities = [
+            OutcomeQuantities(one, probability)
+            for (_, one), probability in zip(found, wrong, strict=True)
+        ]
         prices = list(map(self._price, quantities))
         envs = np.array([env for env, _ in found], dtype=np.int64)
         requests = np.array([one.request_id for _, one in found], dtype=np.int64)
@@ -169,24 +225,39 @@ class EventSim:
             env=envs,
             request=requests,
             cost=np.array([sum(terms.values()) for terms in prices], dtype=np.float64),
-            terms={name: np.array([terms[name] for terms in prices], dtype=np.float64) for name in (prices[0] if prices else ())},
+            terms={
+                name: np.array([terms[name] for terms in prices], dtype=np.float64)
+                for name in (prices[0] if prices else ())
+            },
             latency_s=np.array([one.latency_s for _, one in found], dtype=np.float64),
             answered=np.array([one.status == "ok" for _, one in found], dtype=np.bool_),
-            quantities=SimpleNamespace(**{name: np.array([getattr(one, name) for one in quantities], float) for name in CONSTRAINED}),
+            quantities=SimpleNamespace(
+                **{
+                    name: np.array([getattr(one, name) for one in quantities], float)
+                    for name in CONSTRAINED
+                }
+            ),
         )
 
     def _compute_errors(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:
         """[n] 1 if the prediction is wrong, or its expected error; 0 without a prediction.
 
-        Reused predictions have no expected error, because the decision that computed them is unknown.
-        Nor has a fallback that is not among `Setup.decisions`.
+        Reused predictions have no expected error, because the decision that computed them is
+        unknown. Nor has a fallback that is not among `Setup.decisions`.
         """
         wrong = np.array([float(one.correct is False) for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if self._has_expected_error(one)]
         if self._expected_error and computed:
             actions = np.array([self._find_action(*found[n]) for n in computed])
-            examples = np.array([self._episodes[env].requests.example[one.request_id] for env, one in (found[n] for n in computed)])
-            wrong[computed] = self._answers.get_errors(self._answers.find_exit_paths(actions, examples), examples)
+            examples = np.array(
+                [
+                    self._episodes[env].requests.example[one.request_id]
+                    for env, one in (found[n] for n in computed)
+                ]
+            )
+            wrong[computed] = self._answers.get_errors(
+                self._answers.find_exit_paths(actions, examples), examples
+            )
         return wrong
 
     def _has_expected_error(self, outcome: Outcome) -> bool:
@@ -195,7 +266,10 @@ class EventSim:
         return outcome.decided_by != "fallback" or outcome.decision in self._indices
 
     def _find_action(self, env: int, outcome: Outcome) -> int:
-        """Index of the decision that produced the prediction.  Those of failovers are numbered after the actions."""
+        """Index of the decision that produced the prediction.
+
+        Those of failovers are numbered after the actions.
+        """
         if outcome.decided_by == "fallback" and outcome.decision is not None:
             return self._indices[outcome.decision]
         return self._actions[env][outcome.request_id]

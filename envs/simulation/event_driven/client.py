@@ -15,7 +15,14 @@ from drlctl.runtime.messages import Cancel, Decided, Decision, StartEpisode, Sub
 class DeviceClient:
     """Sends the requests of one device, and their decisions, to that device."""
 
-    def __init__(self, constants: SimulationConstants, clock: Clock, device: SimulatedNode, seed: int, index: int) -> None:
+    def __init__(
+        self,
+        constants: SimulationConstants,
+        clock: Clock,
+        device: SimulatedNode,
+        seed: int,
+        index: int,
+    ) -> None:
         """`index`: index of the device."""
         assert isinstance(device.machine, DeviceMachine)
         self.device = device
@@ -24,8 +31,13 @@ class DeviceClient:
         self._clock = clock
         self._seed = seed
         self.first_id = index * constants.scenario.workload.num_requests
-        """The episode-wide id of this device's first request.  The device and the methods of this class count requests from 0."""
-        self.requests = draw_requests(constants.scenario.workload, seed, constants.num_examples, index)
+        """The episode-wide id of this device's first request.
+
+        The device and the methods of this class count requests from 0.
+        """
+        self.requests = draw_requests(
+            constants.scenario.workload, seed, constants.num_examples, index
+        )
         self.inputs: dict[int, SimulatedInput] = {}
         """Request id -> input, for requests that were sent."""
 
@@ -51,7 +63,9 @@ class DeviceClient:
         scenario = self._constants.scenario
         example = int(self.requests.example[request_id])
         own_image = -1 - request_id - self.first_id  # unique among the requests of all devices
-        self.inputs[request_id] = SimulatedInput(example, own_image if self.requests.perturbed[request_id] else example)
+        self.inputs[request_id] = SimulatedInput(
+            example, own_image if self.requests.perturbed[request_id] else example
+        )
         workload = scenario.workload
         submit = Submit(
             request_id=request_id,
@@ -61,5 +75,7 @@ class DeviceClient:
             stream=workload.inputs.stream,
             with_output=not self._constants.profile.classes,
         )
-        payload = self._constants.payloads.make(self.inputs[request_id], next(iter(self._constants.profile.variants)), 0)
+        payload = self._constants.payloads.make(
+            self.inputs[request_id], next(iter(self._constants.profile.variants)), 0
+        )
         self.device.receive("down", b"client", submit, payload)

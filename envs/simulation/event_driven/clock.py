@@ -8,7 +8,10 @@ from typing import Any
 
 
 class Clock:
-    """Scheduled calls, executed by rising time.  Calls at the same time keep the order in which they were scheduled."""
+    """Scheduled calls, executed by rising time.
+
+    Calls at the same time keep the order in which they were scheduled.
+    """
 
     def __init__(self) -> None:
         self.now_s = 0.0

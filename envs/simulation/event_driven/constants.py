@@ -29,45 +29,74 @@ class SimulationConstants:
     Raises InvalidProfile if the profile lacks a measurement that the scenario needs.
     """
 
-    def __init__(self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None) -> None:
+    def __init__(
+        self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None
+    ) -> None:
         """`examples`: the split's images; None loads them if the simulation needs them."""
         self.scenario = scenario
         self.profile = profile
         self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-        self.examples = load_images(scenario, self.num_examples, split, examples) if needs_images(scenario) else None
+        self.examples = (
+            load_images(scenario, self.num_examples, split, examples)
+            if needs_images(scenario)
+            else None
+        )
         spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
         self.manifests = build_tier_manifests(profile, split, spec)
         self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
         labels = self.examples.labels if self.examples is not None else None
-        self.predictions = KnownPredictions(profile, split, labels, has_margins=scenario.lossy.agreement is not None)
+        self.predictions = KnownPredictions(
+            profile, split, labels, has_margins=scenario.lossy.agreement is not None
+        )
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
         self._set_nodes(draw_episode_scenario(scenario, profile, 0))
         self.job = build_training_job(scenario, profile)
-        self.background = make_background_decision(scenario.background, profile.model, profile.exit_ends)
+        self.background = make_background_decision(
+            scenario.background, profile.model, profile.exit_ends
+        )
         if self.background.variant not in profile.variants:
-            raise InvalidProfile(f"background.variant {self.background.variant!r} was not profiled; use one of {sorted(profile.variants)}")
-        self.fixed_fractions = {tier: {profile.model: self._find_fixed_fractions(tier)} for tier in TIERS}
+            raise InvalidProfile(
+                f"background.variant {self.background.variant!r} was not profiled; use one of"
+                f" {sorted(profile.variants)}"
+            )
+
+        self.fixed_fractions = {
+            tier: {profile.model: self._find_fixed_fractions(tier)} for tier in TIERS
+        }
 
     def _set_nodes(self, scenario: Scenario) -> None:
-        """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
+        """Use a scenario whose links are all emulated. Its devices wait for every decision."""
         self.topology = replace(scenario.topology, decision_budget_s=sys.float_info.max)
-        device = NodeConfig(name="device", tier="device", topology=self.topology, limits=scenario.episode_limits)
+        device = NodeConfig(
+            name="device", tier="device", topology=self.topology, limits=scenario.episode_limits
+        )
         self.configs = make_node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:
             downstream = [config for config in self.configs if config.tier != "cloud"]
-            self.configs = [replace(config, upstream="") if config.tier == "edge" else config for config in downstream]
+            self.configs = [
+                replace(config, upstream="") if config.tier == "edge" else config
+                for config in downstream
+            ]
 
     def get_worker(self, node: NodeConfig) -> Worker:
-        """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""
+        """The simulated workers of a node.
+
+        Nodes with the same tier and speedup share one object, and so its cache of run costs.
+        """
         key = node.tier, self.profile.find_cores(self.topology, node.tier, node.name).speedup
         if key not in self._workers:
-            self._workers[key] = Worker(self.profile, node.tier, self.split, self.payloads, self.predictions, key[1])
+            self._workers[key] = Worker(
+                self.profile, node.tier, self.split, self.payloads, self.predictions, key[1]
+            )
         return self._workers[key]
 
     def vary_episode(self, seed: int, varied_share: float) -> SimulationConstants:
-        """A copy with the links and loads of this seed's episode.  The share `varied_share` of all seeds gets varied ones."""
+        """A copy with the links and loads of this seed's episode.
+
+        The share `varied_share` of all seeds gets varied ones.
+        """
         other = copy.copy(self)
         other.scenario = draw_episode_scenario(self.scenario, self.profile, seed, varied_share)
         other._set_nodes(other.scenario)
@@ -84,23 +113,33 @@ class SimulationConstants:
             return {}
         if batching.fixed_fraction is not None:
             return dict.fromkeys(profile.variants, batching.fixed_fraction)
+
         measured = {name: info.batch_fixed_fraction for name, info in profile.variants.items()}
         if None in measured.values():
             raise InvalidProfile(
-                f"the profile of {profile.model!r} has no times of batches; measure it again, or set {tier}.batching.fixed_fraction"
+                f"the profile of {profile.model!r} has no times of batches; measure it again, or"
+                f" set {tier}.batching.fixed_fraction"
             )
         return {name: fraction for name, fraction in measured.items() if fraction is not None}
 
 
 def needs_images(scenario: Scenario) -> bool:
-    """Whether the simulation depends on the contents of images, because of a frame filter or a cache for similar inputs."""
+    """Whether the simulation depends on the contents of images, because of a frame filter or a
+    cache for similar inputs.
+    """
     topology = scenario.topology
-    similar = any(config.cache is not None and config.cache.max_distance is not None for config in map(topology.tier, TIERS))
+    similar = any(
+        config.cache is not None and config.cache.max_distance is not None
+        for config in map(topology.tier, TIERS)
+    )
     return similar or (topology.device.filter is not None and scenario.workload.inputs.stream != "")
 
 
-def load_images(scenario: Scenario, num_examples: int, split: str, examples: Examples | None) -> Examples:
-    """The images of the split: `examples`, or those of the built model, which is built if the cache does not have it.
+def load_images(
+    scenario: Scenario, num_examples: int, split: str, examples: Examples | None
+) -> Examples:
+    """The images of the split: `examples`, or those of the built model, which is built if the cache
+    does not have it.
 
     Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.
     """
@@ -108,6 +147,7 @@ def load_images(scenario: Scenario, num_examples: int, split: str, examples: Exa
         examples = load_sample(ensure_model(scenario.model), split)
     if len(examples.images) != num_examples:
         raise InvalidProfile(
-            f"the profile has {num_examples} images of split {split!r}, the model {len(examples.images)}; measure it again"
+            f"the profile has {num_examples} images of split {split!r}, the model"
+            f" {len(examples.images)}; measure it again"
         )
     return examples

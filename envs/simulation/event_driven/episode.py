@@ -1,9 +1,11 @@
 """One event-driven episode: the nodes, the devices' clients, and the background load.
 
-`EventSystem` and `EventSim` call `take_next_request`, answer it with `decide`, and collect the outcomes with `take_ended`.
+`EventSystem` and `EventSim` call `take_next_request`, answer it with `decide`, and collect the
+outcomes with `take_ended`.
 
-The overheads of the runtime (profile.Overheads) are added as follows: `base_s` between a device's observation and the decision, or before
-the outcome of a request without a decision; `uplink_s` and `wan_s` half before a payload is sent and half after the result.
+The overheads of the runtime (profile.Overheads) are added as follows: `base_s` between a device's
+observation and the decision, or before the outcome of a request without a decision; `uplink_s` and
+`wan_s` half before a payload is sent and half after the result.
 """
 
 from __future__ import annotations
@@ -22,7 +24,12 @@ from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import build_simulated_nodes
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.envs.simulation.start import BOOT_S, compute_time_zero_s, draw_first_pings_s, draw_first_steps
+from drlctl.envs.simulation.start import (
+    BOOT_S,
+    compute_time_zero_s,
+    draw_first_pings_s,
+    draw_first_steps,
+)
 from drlctl.envs.workload import draw_all_requests, draw_background, make_background_work
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.events import RestartLinks, Send
@@ -43,9 +50,14 @@ class ArrivedRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventEpisode:
-    """The episode of one seed, which begins with empty queues.  Requests have the ids of envs/workload.py."""
+    """The episode of one seed, which begins with empty queues.
 
-    def __init__(self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None) -> None:
+    Requests have the ids of envs/workload.py.
+    """
+
+    def __init__(
+        self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None
+    ) -> None:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._constants = constants
         self._clock = Clock()
@@ -53,12 +65,21 @@ class EventEpisode:
         first_steps = draw_first_steps(constants.topology, seed)
         for name, node in self.nodes.items():
             node.first_step = first_steps[name]
+
         self._first_edge = self.nodes[constants.topology.list_names("edge")[0]]
-        devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
-        self.clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]
+        devices = [
+            self.nodes[config.name] for config in constants.configs if config.tier == "device"
+        ]
+        self.clients = [
+            DeviceClient(constants, self._clock, device, seed, index)
+            for index, device in enumerate(devices)
+        ]
         for client in self.clients:
             client.device.client = partial(self._receive, client)
-        self.requests = draw_all_requests(constants.scenario.workload, seed, constants.num_examples, len(devices))
+
+        self.requests = draw_all_requests(
+            constants.scenario.workload, seed, constants.num_examples, len(devices)
+        )
         self._arrived: deque[ArrivedRequest] = deque()
         self._observed: set[int] = set()
         """Requests for which a device has asked for a decision."""
@@ -76,7 +97,10 @@ class EventEpisode:
         return self.num_ended == len(self.requests.arrival_s)
 
     def take_next_request(self) -> ArrivedRequest | None:
-        """Simulate until a device asks for a decision, or needs none.  Returns None after the end of the episode."""
+        """Simulate until a device asks for a decision, or needs none.
+
+        Returns None after the end of the episode.
+        """
         while not self._arrived and not self.over:
             self._clock.step()
         if self._arrived:
@@ -85,7 +109,14 @@ class EventEpisode:
 
     def take_next_observation(self) -> Observation | None:
         """Like `take_next_request`, but skips the requests that need no decision."""
-        return next((request.observation for request in iter(self.take_next_request, None) if request.needs_decision), None)
+        return next(
+            (
+                request.observation
+                for request in iter(self.take_next_request, None)
+                if request.needs_decision
+            ),
+            None,
+        )
 
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
@@ -99,7 +130,9 @@ class EventEpisode:
         limit_s = scenario.workload.deadline_s
         client = self._find_client(request_id)
         client.cancel(request_id - client.first_id)
-        self._finish(Outcome(request_id=request_id, status="overload", message=message, deadline_s=limit_s))
+        self._finish(
+            Outcome(request_id=request_id, status="overload", message=message, deadline_s=limit_s)
+        )
 
     def sum_waited_s(self) -> float:
         """How long the undecided requests have waited on their devices so far, in total."""
@@ -126,17 +159,28 @@ class EventEpisode:
     # ------------------------------------------------------------ before time zero
 
     def _start_nodes(self, seed: int) -> float:
-        """Start the nodes early enough for several pings before the episode.  Returns its time zero."""
+        """Start the nodes early enough for several pings before the episode.
+
+        Returns its time zero.
+        """
         topology = self._constants.topology
         zero_s = compute_time_zero_s(topology)
         first_s, edges_s, *others_s = draw_first_pings_s(topology, seed)
+
         # In the order of `nodes`: the cloud, the edges, the devices.
         starts_s = [BOOT_S, *[edges_s] * topology.num_edges, first_s, *others_s]
         if not self._constants.profile.has_cloud:
             del starts_s[0]
+
         for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
-            node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, downstream=b""))
-            self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.spec.tier, 0))
+            node.links.restart(
+                RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, downstream=b"")
+            )
+            self._clock.at(
+                start_s,
+                node.begin,
+                self._constants.profile.memory_bytes.get(node.machine.node.spec.tier, 0),
+            )
         return zero_s
 
     def _schedule(self, seed: int) -> None:
@@ -144,7 +188,9 @@ class EventEpisode:
         for client in self.clients:
             client.plan(self._zero_s)
         config = self._constants.scenario.background
-        for index, at_s in enumerate(draw_background(config, seed, float(self.clients[0].requests.arrival_s[-1])).tolist()):
+        for index, at_s in enumerate(
+            draw_background(config, seed, float(self.clients[0].requests.arrival_s[-1])).tolist()
+        ):
             self._clock.at(self._zero_s + at_s, self._send_background, index)
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
@@ -153,11 +199,19 @@ class EventEpisode:
         client = self.clients[0]
         uplink = client.device.links.up
         assert uplink is not None, "simulated links are emulated"
-        downlink = EmulatedLink(topology.uplink.down_rate, make_line(topology.uplink), "uplink", "down", topology.telemetry_period_s)
+        downlink = EmulatedLink(
+            topology.uplink.down_rate,
+            make_line(topology.uplink),
+            "uplink",
+            "down",
+            topology.telemetry_period_s,
+        )
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
         others = OtherClients(topology, job.num_clients, seed, self._zero_s)
-        simulated = SimulatedJob(job, tau, self._clock, client.device, uplink, downlink, others, self._zero_s, last_s)
+        simulated = SimulatedJob(
+            job, tau, self._clock, client.device, uplink, downlink, others, self._zero_s, last_s
+        )
         client.machine.observer.job = simulated
         client.device.interrupt = simulated.interrupt
         return simulated
@@ -168,7 +222,9 @@ class EventEpisode:
         constants = self._constants
         decision = self._constants.background
         work = make_background_work(constants.scenario.background, decision, index)
-        simulated_input = SimulatedInput(index % constants.num_examples, index % constants.num_examples, decision)
+        simulated_input = SimulatedInput(
+            index % constants.num_examples, index % constants.num_examples, decision
+        )
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
         self._first_edge.receive("down", BACKGROUND_PEER, work, payload)
 
@@ -179,8 +235,11 @@ class EventEpisode:
         # Each device counts its requests from 0, so convert to the episode's ids.
         if client.first_id and isinstance(message, Observation | Outcome):
             message = replace(message, request_id=client.first_id + message.request_id)
-        if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownPredictions
+
+        # Only for models without classes; see KnownPredictions.
+        if isinstance(message, Outcome) and send.payload.frames:
             message = replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
+
         match message:
             case Observation(request_id=request_id):
                 self._observed.add(request_id)
@@ -193,10 +252,16 @@ class EventEpisode:
                 pass  # EpisodeStarted
 
     def _finish_undecided(self, outcome: Outcome) -> None:
-        """Process the outcome of a request that the device answered, refused or dropped without a decision."""
+        """Process the outcome of a request that the device answered, refused or dropped without a
+        decision.
+        """
         observation = self._observe(outcome.request_id)
         self._arrived.append(ArrivedRequest(observation=observation, needs_decision=False))
-        self._clock.at(self._clock.now_s + self._constants.profile.overheads.base_s, self._finish, self._add_overhead(outcome))
+        self._clock.at(
+            self._clock.now_s + self._constants.profile.overheads.base_s,
+            self._finish,
+            self._add_overhead(outcome),
+        )
 
     def _add_overhead(self, outcome: Outcome) -> Outcome:
         base_s = self._constants.profile.overheads.base_s
@@ -208,7 +273,9 @@ class EventEpisode:
         """The observation of a request that needs no decision."""
         now_s = self._clock.now_s
         scenario = self._constants.scenario
-        expires_at_s = self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
+        expires_at_s = (
+            self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
+        )
         client = self._find_client(request_id)
         device = client.machine
         hosted = device.node.models.find(scenario.model)
@@ -221,21 +288,34 @@ class EventEpisode:
             due_at_s=expires_at_s,
             expires_at_s=expires_at_s,
             caller=device.node.clients.find(b"client", 0),
-            submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
+            submit=Submit(
+                request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s
+            ),
         )
         return device.observer.observe(request, now_s)[1]
 
     def _finish(self, outcome: Outcome) -> None:
-        """Store an outcome with the correctness of the prediction, and the profile's leakage and energy."""
+        """Store an outcome with the correctness of the prediction, and the profile's leakage and
+        energy.
+        """
         client = self._find_client(outcome.request_id)
         simulated_input = client.inputs[outcome.request_id - client.first_id]
         profile = self._constants.profile
         leakage = profile.find_leakage(outcome)
         joules = outcome.energy_joules
-        if outcome.decision is not None and (info := profile.variants[outcome.decision.variant]).has_energy:
-            joules = info.joules(outcome.decision.cuts, profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit])
+        if (
+            outcome.decision is not None
+            and (info := profile.variants[outcome.decision.variant]).has_energy
+        ):
+            joules = info.joules(
+                outcome.decision.cuts,
+                profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit],
+            )
+
         label = self._constants.predictions.label(simulated_input.example)
         right = outcome.prediction == label if outcome.prediction is not None else None
         named = outcome.prediction if profile.classes else None
-        self._ended.append(replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules))
+        self._ended.append(
+            replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules)
+        )
         self.num_ended += 1

@@ -1,8 +1,9 @@
 """Simulated input inspectors, which compute fingerprints and thumbnails.
 
-A node inspects an input to find out whether it can reuse an earlier prediction.  The fingerprint is the key of its cache: a digest for equal
-inputs, and optionally a sketch for similar ones.  The frame filter compares thumbnails.
-Durations come from the profile.  Sketches and thumbnails come from the real images, whereas a digest hashes only the input's identity.
+A node inspects an input to find out whether it can reuse an earlier prediction. The fingerprint is
+the key of its cache: a digest for equal inputs, and optionally a sketch for similar ones. The frame
+filter compares thumbnails. Durations come from the profile. Sketches and thumbnails come from the
+real images, whereas a digest hashes only the input's identity.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from drlctl.runtime.transport.frames import HEADER_BYTES
 
 
 class SimulatedInspector:
-    """The input inspector of one tier in one episode.  Inspections do not wait for each other."""
+    """The input inspector of one tier in one episode. Inspections do not wait for each other."""
 
     def __init__(self, constants: SimulationConstants, tier: Tier, seed: int) -> None:
         self._constants = constants
@@ -32,7 +33,9 @@ class SimulatedInspector:
     def inspect(self, job: Inspect, started_at_s: float) -> Inspected:
         """The result of an inspection that starts at `started_at_s`."""
         payload = job.payload
-        assert isinstance(payload, SimulatedPayload), "the inspector got a payload that is not simulated"
+        assert isinstance(payload, SimulatedPayload), (
+            "the inspector got a payload that is not simulated"
+        )
         end_s = started_at_s + job.slowdown * self._estimate_s(job, payload)
         needs_image = job.sketcher is not None or job.thumbnail_side
         image = self._make_image(payload.simulated_input) if needs_image else None
@@ -43,6 +46,7 @@ class SimulatedInspector:
             else:
                 sketch = None
             fingerprint = Fingerprint(digest=_hash_payload(payload), sketch=sketch)
+
         return Inspected(
             request_id=job.request_id,
             payload=payload,
@@ -50,30 +54,45 @@ class SimulatedInspector:
             finished_at_s=end_s,
             at_s=end_s,
             fingerprint=fingerprint,
-            thumbnail=make_thumbnail(image, job.thumbnail_side) if job.thumbnail_side and image is not None else None,
+            thumbnail=make_thumbnail(image, job.thumbnail_side)
+            if job.thumbnail_side and image is not None
+            else None,
         )
 
     def _make_image(self, simulated_input: SimulatedInput) -> np.ndarray:
         """The image of a request, with its perturbation if it has one."""
-        assert self._constants.examples is not None, "SimulationConstants loads the examples if inspectors need images"
+        assert self._constants.examples is not None, (
+            "SimulationConstants loads the examples if inspectors need images"
+        )
         image: np.ndarray = self._constants.examples.images[simulated_input.example]
         # `image` is the example's index, or for a perturbed image -1 minus the request's index.
         if simulated_input.image >= 0:
             return image
-        return perturb_image(self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.image, image)
+        return perturb_image(
+            self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.image, image
+        )
 
     def _estimate_s(self, job: Inspect, payload: SimulatedPayload) -> float:
-        """The profiled duration: on the device by type of inspection, on edge and cloud by payload size.
+        """The profiled duration: on the device by type of inspection, on edge and cloud by payload
+        size.
 
         Profiles have no durations for the cloud, so those of the edge are used.
         """
         profile = self._constants.profile
         if self._tier != "device":
-            return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * (sum(len(frame) for frame in payload.frames) + HEADER_BYTES)
+            return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * (
+                sum(len(frame) for frame in payload.frames) + HEADER_BYTES
+            )
         return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0)
 
 
 def _hash_payload(payload: SimulatedPayload) -> bytes:
-    """A digest that is equal for equal tensors in the same codec.  Raw inputs are the same for every variant."""
-    content = f"{payload.simulated_input.image} {payload.variant if payload.cut else ''} {payload.cut} {payload.codec}"
+    """A digest that is equal for equal tensors in the same codec.
+
+    Raw inputs are the same for every variant.
+    """
+    content = (
+        f"{payload.simulated_input.image} {payload.variant if payload.cut else ''} {payload.cut}"
+        f" {payload.codec}"
+    )
     return hashlib.blake2b(content.encode(), digest_size=DIGEST_BYTES).digest()

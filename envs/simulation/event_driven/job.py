@@ -45,7 +45,7 @@ class SimulatedJob:
     ) -> None:
         """The job runs from `start_s` to `last_s`.
 
-        `tau`: the rule that sets tau; None: decisions set it.  `downlink`: a link for the job alone.
+        `tau`: the rule that sets tau; None: decisions set it. `downlink`: a link for the job alone.
         """
         self.rounds = JobRounds(job, 1, tau)
         self._job = job
@@ -60,11 +60,15 @@ class SimulatedJob:
         self._start_s = start_s
         self._last_s = last_s
         self._view = ClientJobView()
-        self._busy_s = self._resumes_s = 0.0  # end of the device's work for requests; last or next start of local steps
+        # End of the device's work for requests; last or next start of local steps.
+        self._busy_s = self._resumes_s = 0.0
         self._left_s = 0.0
         """Duration of the local steps that were left at `_resumes_s`."""
         self._turn = 0
-        """How often the end of the local steps was scheduled.  Only the latest of these events counts."""
+        """How often the end of the local steps was scheduled.
+
+        Only the latest of these events counts.
+        """
         self._sent_as: int | None = None
         """Transfer id of the last update."""
         clock.at(start_s, self._begin, 0.0)
@@ -81,7 +85,10 @@ class SimulatedJob:
         return self._left_s - max(0.0, at_s - self._resumes_s)
 
     def _begin(self, drift: float) -> None:
-        """Begin a round, whose weights have arrived.  `drift`: client drift of the previous round."""
+        """Begin a round, whose weights have arrived.
+
+        `drift`: client drift of the previous round.
+        """
         now_s = self._clock.now_s
         rounds = self.rounds
         number = int(rounds.num_rounds[0])
@@ -90,7 +97,9 @@ class SimulatedJob:
         message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift)
         self._view.begin(message, now_s)
         self._left_s = float(rounds.compute_work_s(_ALONE)[0])
-        self._others_at_s = self._others.compute_last_arrival_s(rounds.up_bytes, now_s + self._left_s)
+        self._others_at_s = self._others.compute_last_arrival_s(
+            rounds.up_bytes, now_s + self._left_s
+        )
         if self._left_s > 0:
             self._resume(max(self._busy_s, now_s))
 
@@ -105,6 +114,7 @@ class SimulatedJob:
         number = int(self.rounds.num_rounds[0])
         if turn != self._turn or now_s > self._last_s:
             return
+
         self._left_s = 0.0
         self._view.advance(number, int(self.rounds.tau_now[0]))
         self._sent_as = transfer_id = TRANSFER_BASE + number
@@ -112,7 +122,13 @@ class SimulatedJob:
         self._connection.expect_ack(transfer_id, num_bytes, now_s)
         landed_s = self._uplink.send_payload(transfer_id, num_bytes, now_s)
         acknowledged_s = landed_s + self._uplink.line.delay_s
-        self._clock.at(acknowledged_s, self._device.receive, "up", self._connection.name, Ack(request_id=transfer_id))
+        self._clock.at(
+            acknowledged_s,
+            self._device.receive,
+            "up",
+            self._connection.name,
+            Ack(request_id=transfer_id),
+        )
         self._clock.at(max(landed_s, self._others_at_s) + self._job.aggregation_s, self._aggregate)
 
     def _aggregate(self) -> None:
@@ -120,9 +136,13 @@ class SimulatedJob:
         if now_s > self._last_s:
             return
         drift = self.rounds.aggregate(_ALONE, np.array([now_s - self._start_s]))
-        self._clock.at(self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s), self._begin, float(drift[0]))
+        self._clock.at(
+            self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s),
+            self._begin,
+            float(drift[0]),
+        )
 
-    # ------------------------------------------------------------ called by the device's state machine
+    # --------------------------------------------------------- called by the device's state machine
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Use the tau of a decision from the next round on."""
@@ -137,4 +157,10 @@ class SimulatedJob:
             tau = int(self.rounds.tau_now[0])
             done = math.floor(tau - self._compute_remaining_s(at_s) / self._job.step_s + _ROUNDING)
             self._view.advance(number, max(0, done))
-        return self._view.view(at_s, self._connection.unacknowledged_bytes(self._sent_as) if self._sent_as is not None else 0)
+
+        return self._view.view(
+            at_s,
+            self._connection.unacknowledged_bytes(self._sent_as)
+            if self._sent_as is not None
+            else 0,
+        )

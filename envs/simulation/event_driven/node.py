@@ -1,7 +1,8 @@
 """A simulated node: a state machine whose instructions take virtual time.
 
-The state machine is the same as in a live node.  It does no I/O: it takes an event, and returns instructions such as `Send` or `Run`.
-This module carries them out by scheduling their results on the virtual clock, as later events.  A `Tick` is the machine's timer.
+The state machine is the same as in a live node. It does no I/O: it takes an event, and returns
+instructions such as `Send` or `Run`. This module carries them out by scheduling their results on
+the virtual clock, as later events. A `Tick` is the machine's timer.
 """
 
 from __future__ import annotations
@@ -17,7 +18,16 @@ from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.core import events
-from drlctl.runtime.core.events import Computed, ComputedBatch, Event, Instruction, Received, Send, Source, Tick
+from drlctl.runtime.core.events import (
+    Computed,
+    ComputedBatch,
+    Event,
+    Instruction,
+    Received,
+    Send,
+    Source,
+    Tick,
+)
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message, Work
 from drlctl.runtime.node.build import Machine
@@ -26,16 +36,36 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 
 class VirtualNode(ABC):
-    """Sends events and Ticks to a state machine in virtual time. Subclasses perform its instructions."""
+    """Sends events and Ticks to a state machine in virtual time.
+
+    Subclasses perform its instructions.
+    """
 
     def __init__(self, clock: Clock, machine: Machine) -> None:
         self.machine = machine
         self._clock = clock
-        self._tick_s = np.inf  # the time of the scheduled Tick that counts; infinite if there is none
+        # The time of the scheduled Tick that counts; infinite if there is none.
+        self._tick_s = np.inf
 
-    def receive(self, source: Source, peer: bytes, message: Message, payload: Payload = NO_PAYLOAD, num_bytes: int = 0) -> None:
+    def receive(
+        self,
+        source: Source,
+        peer: bytes,
+        message: Message,
+        payload: Payload = NO_PAYLOAD,
+        num_bytes: int = 0,
+    ) -> None:
         """Handle a message that arrives now."""
-        self.handle(Received(source=source, message=message, payload=payload, num_bytes=num_bytes, at_s=self._clock.now_s, peer=peer))
+        self.handle(
+            Received(
+                source=source,
+                message=message,
+                payload=payload,
+                num_bytes=num_bytes,
+                at_s=self._clock.now_s,
+                peer=peer,
+            )
+        )
 
     def handle(self, event: Event) -> None:
         """Handle an event, and execute the resulting instructions."""
@@ -63,17 +93,30 @@ class VirtualNode(ABC):
 
 
 class SimulatedNode(VirtualNode):
-    """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in real time."""
+    """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in
+    real time.
+    """
 
-    def __init__(self, clock: Clock, machine: Machine, links: EmulatedLinks, worker: Worker, inspector: SimulatedInspector) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        machine: Machine,
+        links: EmulatedLinks,
+        worker: Worker,
+        inspector: SimulatedInspector,
+    ) -> None:
         super().__init__(clock, machine)
         self.links = links
         self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
-        """Target and peer of a Send -> the node that receives it, and the source and peer that it sees."""
+        """Target and peer of a Send -> the node that receives it, and the source and peer that it
+        sees.
+        """
         self.client: Callable[[Send], None] | None = None
         """Receives a device's messages to its client."""
         self.interrupt: Callable[[float], None] | None = None
-        """Called whenever a run starts or is cancelled, with the end of the last one, to pause a training job."""
+        """Called whenever a run starts or is cancelled, with the end of the last one, to pause a
+        training job.
+        """
         self.first_step = 0
         """Where it starts in the profile's speed trace."""
         self._worker = worker
@@ -88,10 +131,15 @@ class SimulatedNode(VirtualNode):
         self.handle(Tick(at_s=self._clock.now_s, memory_bytes=memory_bytes))
 
     def handle(self, event: Event) -> None:
-        """Handle an event.  The emulated links see each received message first, and report their progress before each Tick."""
+        """Handle an event.
+
+        The emulated links see each received message first, and report their progress before each
+        Tick.
+        """
         if isinstance(event, Received):
             self.links.note_message(event)
-            if isinstance(event.message, Work) and isinstance(event.payload, SimulatedPayload):  # a failover may have changed the cuts
+            # A failover may have changed the cuts.
+            if isinstance(event.message, Work) and isinstance(event.payload, SimulatedPayload):
                 event.payload.simulated_input.decision = event.message.decision
         elif isinstance(event, Tick):
             for moving in self.links.report_moving(self.machine.node.peers.active, event.at_s):
@@ -121,7 +169,9 @@ class SimulatedNode(VirtualNode):
             case events.Note():
                 pass
             case _:
-                raise SystemFailure(f"the simulator does not support the instruction {type(instruction).__name__}")
+                raise SystemFailure(
+                    f"the simulator does not support the instruction {type(instruction).__name__}"
+                )
 
     def _compute(self, done: Computed | ComputedBatch) -> None:
         worker = done.worker if isinstance(done, Computed) else done.rows[0].worker
@@ -139,7 +189,12 @@ class SimulatedNode(VirtualNode):
         now_s = self._clock.now_s
         rows = (done,) if isinstance(done, Computed) else done.rows
         self._compute(
-            ComputedBatch(rows=tuple(replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows), at_s=now_s)
+            ComputedBatch(
+                rows=tuple(
+                    replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows
+                ),
+                at_s=now_s,
+            )
         )
 
     def _deliver(self, send: Send) -> None:
@@ -147,6 +202,8 @@ class SimulatedNode(VirtualNode):
         if receiver is not None:
             node, source, peer = receiver
             at_s = self.links.schedule_arrival_s(send, self._clock.now_s)
-            self._clock.at(at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes)
+            self._clock.at(
+                at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes
+            )
         elif self.client is not None:
             self.client(send)

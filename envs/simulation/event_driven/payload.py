@@ -2,8 +2,9 @@
 
 State machines only use a payload's specs, codec and size.
 
-If a model's examples are image files, a request that is sent before its first stage travels as its original file, whose size differs
-from request to request.  A codec for images encodes the image anew.  That payload, like the rest, has one size for each cut and codec.
+If a model's examples are image files, a request that is sent before its first stage travels as its
+original file, whose size differs from request to request. A codec for images encodes the image
+anew. That payload, like the rest, has one size for each cut and codec.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ class SimulatedInput:
     example: int
     """Index in the split."""
     image: int
-    """Equal for equal images: `example`, or a negative number of its own if the workload has altered the image, as by noise."""
+    """Equal for equal images: `example`, or a negative number of its own if the workload has
+    altered the image, as by noise.
+    """
     decision: Decision | None = None
     """None before the decision."""
 
@@ -47,24 +50,48 @@ class SimulatedPayloads:
         self._manifest = manifest
         self._file_bytes = profile.files.num_bytes[split] if profile.files is not None else ()
         self._content = memoryview(bytes(max(self._file_bytes, default=0)))
-        self._known: dict[tuple[str, int, str], tuple[tuple[TensorSpec, ...], tuple[bytes, ...]]] = {}
+        self._known: dict[
+            tuple[str, int, str], tuple[tuple[TensorSpec, ...], tuple[bytes, ...]]
+        ] = {}
 
     def make(
-        self, simulated_input: SimulatedInput, variant: str, cut: int, codec: str = IDENTITY, *, as_tensors: bool = False
+        self,
+        simulated_input: SimulatedInput,
+        variant: str,
+        cut: int,
+        codec: str = IDENTITY,
+        *,
+        as_tensors: bool = False,
     ) -> SimulatedPayload:
-        """The payload of a request at `cut`.  `as_tensors`: the decoded image in place of its file."""
+        """The payload of a request at `cut`.
+
+        `as_tensors`: the decoded image in place of its file.
+        """
         if self._is_file(cut, codec) and not as_tensors:
             size = self._file_bytes[simulated_input.example]
             file = TensorSpec(shape=(size,), dtype="uint8")
             return SimulatedPayload(
-                specs=(file,), frames=(self._content[:size],), simulated_input=simulated_input, variant=variant, cut=cut
+                specs=(file,),
+                frames=(self._content[:size],),
+                simulated_input=simulated_input,
+                variant=variant,
+                cut=cut,
             )
+
         key = variant, cut, codec
         if key not in self._known:
             size = max(0, self.get_work_bytes(*key) - HEADER_BYTES)
             self._known[key] = self._manifest.variants[variant].cuts[cut], (bytes(size),)
+
         specs, frames = self._known[key]
-        return SimulatedPayload(specs=specs, codec=codec, frames=frames, simulated_input=simulated_input, variant=variant, cut=cut)
+        return SimulatedPayload(
+            specs=specs,
+            codec=codec,
+            frames=frames,
+            simulated_input=simulated_input,
+            variant=variant,
+            cut=cut,
+        )
 
     def get_work_bytes(self, variant: str, cut: int, codec: str) -> int:
         """Size of a Work message on the wire, header included."""
@@ -89,7 +116,9 @@ class SimulatedPayloads:
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):
                 return self.get_work_bytes(decision.variant, stage, decision.codec)
-            case Ping():  # only a probe has a payload.  A real one grows by a byte or two with its sequence number
+            # Only a probe has a payload. A real one grows by a byte or two with its sequence
+            # number.
+            case Ping():
                 return PROBE_WIRE_BYTES
             case Result():
                 return self._profile.result_bytes

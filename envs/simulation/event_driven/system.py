@@ -18,13 +18,22 @@ from drlctl.runtime.profiling.profile import Profile
 class EventSystem:
     """A simulated `TrainingSystem`.
 
-    For the same seed, arrivals, inputs, link rates, jitter and background load are those of the live system.
+    For the same seed, arrivals, inputs, link rates, jitter and background load are those of the
+    live system.
 
-    The caller decides the requests of all devices, in the order in which those ask.  Their ids are those of envs/workload.py.
+    The caller decides the requests of all devices, in the order in which those ask. Their ids are
+    those of envs/workload.py.
     Raises InvalidProfile if the profile does not fit the scenario.
     """
 
-    def __init__(self, scenario: Scenario, profile: Profile, *, split: str = "validation", examples: Examples | None = None) -> None:
+    def __init__(
+        self,
+        scenario: Scenario,
+        profile: Profile,
+        *,
+        split: str = "validation",
+        examples: Examples | None = None,
+    ) -> None:
         """`examples`: the split's images; None loads them if the simulation needs them."""
         self.scenario = scenario
         self.profile = profile
@@ -34,12 +43,18 @@ class EventSystem:
         self._request_id = -1
 
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
-        """Start an episode with empty queues.  `tau`: the rule that sets the training job's tau; None: decisions set it."""
+        """Start an episode with empty queues.
+
+        `tau`: the rule that sets the training job's tau; None: decisions set it.
+        """
         self._episode = EventEpisode(self._constants, seed, tau)
         return self._advance(self._episode)
 
     def execute(self, decision: Decision) -> SystemStep:
-        """Execute a decision, and simulate until a request needs the next.  Raises InvalidDecision if the model cannot execute it."""
+        """Execute a decision, and simulate until a request needs the next.
+
+        Raises InvalidDecision if the model cannot execute it.
+        """
         if self._episode is None or self._request_id < 0:
             raise SystemFailure("no request awaits a decision; call reset first")
         self._episode.decide(self._request_id, self._validate(decision))
@@ -56,10 +71,15 @@ class EventSystem:
             return self._episode.job.rounds.report(0)
         return None
 
-    def replay(self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None) -> tuple[Outcome, ...]:
-        """Simulate the episode of `seed` with `decisions[i]` for request i.  Returns the outcomes in the order in which requests ended.
+    def replay(
+        self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None
+    ) -> tuple[Outcome, ...]:
+        """Simulate the episode of `seed` with `decisions[i]` for request i.
 
-        Requests without a decision end as if the device had refused them.  `tau`: the rule that sets the training job's tau.
+        Returns the outcomes in the order in which requests ended.
+
+        Requests without a decision end as if the device had refused them. `tau`: the rule that sets
+        the training job's tau.
         """
         valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
         episode = EventEpisode(self._constants, seed, tau)
@@ -80,4 +100,8 @@ class EventSystem:
     def _advance(self, episode: EventEpisode) -> SystemStep:
         observation = episode.take_next_observation()
         self._request_id = observation.request_id if observation is not None else -1
-        return SystemStep(observation=observation, outcomes=episode.take_ended(), loss_drop=episode.take_loss_drop())
+        return SystemStep(
+            observation=observation,
+            outcomes=episode.take_ended(),
+            loss_drop=episode.take_loss_drop(),
+        )

@@ -1,4 +1,6 @@
-"""The simulated nodes of a topology, built and connected like the processes of runtime/node/launch.py."""
+"""The simulated nodes of a topology, built and connected like the processes of
+runtime/node/launch.py.
+"""
 
 from __future__ import annotations
 
@@ -13,22 +15,35 @@ from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
-def build_simulated_nodes(constants: SimulationConstants, clock: Clock, seed: int) -> dict[str, SimulatedNode]:
+def build_simulated_nodes(
+    constants: SimulationConstants, clock: Clock, seed: int
+) -> dict[str, SimulatedNode]:
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
-    # The profile has the overhead of a round trip. A link adds half of it on the way up, and half on the way down.
+    # The profile has the overhead of a round trip. A link adds half of it on the way up, and half
+    # on the way down.
     overheads_s = {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2}
-    shared_links: dict[str, EmulatedLink] = {}  # EmulatedLinks fills it by name, so that nodes on the same link share one object
+
+    # EmulatedLinks fills it by name, so that nodes on the same link share one object.
+    shared_links: dict[str, EmulatedLink] = {}
     for config in constants.configs:
         tier = config.tier
         machine = build_machine(config, _build_dependencies(constants, tier))
         links = EmulatedLinks(config, overheads_s, shared_links)
-        nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), SimulatedInspector(constants, tier, seed))
+        nodes[config.name] = SimulatedNode(
+            clock,
+            machine,
+            links,
+            constants.get_worker(config),
+            SimulatedInspector(constants, tier, seed),
+        )
+
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
-            # (Direction, addressee) of a message -> the node that gets it, and the direction and sender that this node sees.
+            # (Direction, addressee) of a message -> the node that gets it, and the direction and
+            # sender that this node sees.
             node.receivers["up", peer.name] = (other, "down", name.encode())
             other.receivers["down", name.encode()] = (node, "up", peer.name)
     return nodes

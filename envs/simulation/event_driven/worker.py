@@ -1,6 +1,7 @@
 """Simulated workers: durations from the profile, and exits and answers as measured on each example.
 
-A run is a node's instruction to compute one segment of one request.  `run.early` has the early exits at which the request may stop.
+A run is a node's instruction to compute one segment of one request. `run.early` has the early exits
+at which the request may stop.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 MAX_READ = 10_000
-"""Largest number of parsed logits that are cached. The limit is needed because reused predictions are new objects each time."""
+"""Largest number of parsed logits that are cached.
+
+The limit is needed because reused predictions are new objects each time.
+"""
 
 
 class RunCost(NamedTuple):
@@ -34,17 +38,26 @@ class RunCost(NamedTuple):
 
 
 class KnownPredictions:
-    """Made-up logits for each exit and example.  One class has a logit so high that the prediction is certain.
+    """Made-up logits for each exit and example.
 
-    A profile has the correctness of each prediction, but not its class.  A correct prediction is the example's label, and a wrong one is the next
-    class.  That is enough, because answers are only compared with labels.  Without classes, a prediction is a number: twice the index of the
-    example, and one more if it is wrong.
+    One class has a logit so high that the prediction is certain.
+
+    A profile has the correctness of each prediction, but not its class. A correct prediction is the
+    example's label, and a wrong one is the next class. That is enough, because answers are only
+    compared with labels. Without classes, a prediction is a number: twice the index of the example,
+    and one more if it is wrong.
     """
 
-    def __init__(self, profile: Profile, split: str, labels: np.ndarray | None, *, has_margins: bool = False) -> None:
-        """`labels`: labels of the split's examples; None if no prediction is reused for another example.  Then every label is 0.
+    def __init__(
+        self, profile: Profile, split: str, labels: np.ndarray | None, *, has_margins: bool = False
+    ) -> None:
+        """`labels`: labels of the split's examples.
 
-        `has_margins`: whether the logits of a cascade's possible first steps have their measured margins.
+        The result is None if no prediction is reused for another example.
+        Then every label is 0.
+
+        `has_margins`: whether the logits of a cascade's possible first steps have their measured
+        margins.
         """
         self._has_margins = has_margins
         self._profile = profile
@@ -55,6 +68,7 @@ class KnownPredictions:
             num_examples = len(next(iter(profile.variants.values())).correct[split][0])
             predictions = np.arange(2 * num_examples, dtype=np.float32)[:, None]
             self._labels = 2 * np.arange(num_examples)
+
         self._answers = [pack([row]) for row in predictions[:, None]]
         self._right: dict[tuple[Decision, int], list[bool]] = {}
         self._read: dict[tuple[int, int], tuple[Payload, ExitPrediction | None]] = {}
@@ -69,19 +83,32 @@ class KnownPredictions:
         """The logits of an exit for an example with this decision."""
         key = decision, exit
         if key not in self._right:
-            self._right[key] = find_correct_predictions(self._profile, decision, exit, self._split).astype(bool).tolist()
+            self._right[key] = (
+                find_correct_predictions(self._profile, decision, exit, self._split)
+                .astype(bool)
+                .tolist()
+            )
         wrong = not self._right[key][example]
         prediction = (self.label(example) + wrong) % len(self._answers)
 
-        checks = self._profile.variants[decision.variant].checks.get(self._split) if self._has_margins else None
+        checks = (
+            self._profile.variants[decision.variant].checks.get(self._split)
+            if self._has_margins
+            else None
+        )
         if not checks or not checks[exit]:
             return self._answers[prediction]
         logits = np.zeros((1, len(self._answers)), np.float32)
         logits[0, prediction] = abs(checks[exit][example])
         return pack([logits])
 
-    def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitPrediction | None:
-        """`read_prediction`, cached by the id of `logits`. The cache keeps the logits alive, so that no other object gets their id."""
+    def read(
+        self, manifest: Manifest, variant: str, exit: int, logits: Payload
+    ) -> ExitPrediction | None:
+        """`read_prediction`, cached by the id of `logits`.
+
+        The cache keeps the logits alive, so that no other object gets their id.
+        """
         key = id(logits), exit
         if key not in self._read:
             if len(self._read) >= MAX_READ:
@@ -91,10 +118,19 @@ class KnownPredictions:
 
 
 class Worker:
-    """The workers of one tier.  `speedup`: how many times as long a run takes if it is not alone, and so has only one thread."""
+    """The workers of one tier.
+
+    `speedup`: how many times as long a run takes if it is not alone, and so has only one thread.
+    """
 
     def __init__(
-        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, predictions: KnownPredictions, speedup: float
+        self,
+        profile: Profile,
+        tier: Tier,
+        split: str,
+        payloads: SimulatedPayloads,
+        predictions: KnownPredictions,
+        speedup: float,
     ) -> None:
         self._speedup = speedup
         self._profile = profile
@@ -102,7 +138,9 @@ class Worker:
         self._payloads = payloads
         self._answers = predictions
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
-        self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
+        self._exit_by_example = {
+            name: [int(exit) for exit in digits] for name, digits in taken.items()
+        }
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
     def _find_slowdown(self, run: Run, at_s: float, first_step: int) -> float:
@@ -112,32 +150,47 @@ class Worker:
         return factor * run.slowdown * (1.0 if run.is_alone else self._speedup)
 
     def compute(self, run: Run, started_at_s: float, first_step: int) -> Computed:
-        """The result of a run that starts at `started_at_s`, on a node that replays the speed trace from `first_step` on."""
+        """The result of a run that starts at `started_at_s`, on a node that replays the speed trace
+        from `first_step` on.
+        """
         cost = self._get_cost(run)
         codec_s = cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
         slower = self._find_slowdown(run, started_at_s, first_step)
         end_s = started_at_s + slower * cost.stages_s + slower * codec_s
-        return self._make_result(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
+        return self._make_result(
+            run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop)
+        )
 
     def compute_batch(self, job: RunBatch, started_at_s: float, first_step: int) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
 
-        It takes the time of `estimate_batch_s` for its first row, plus encoding and decoding of all rows.
+        It takes the time of `estimate_batch_s` for its first row, plus encoding and decoding of all
+        rows.
         """
         costs = [self._get_cost(row) for row in job.rows]
         codec_s = sum(
-            cost.codec_s + self._payloads.estimate_decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True)
+            cost.codec_s + self._payloads.estimate_decode_s(row.payload, self._tier)
+            for row, cost in zip(job.rows, costs, strict=True)
         )
         slower = self._find_slowdown(job.rows[0], started_at_s, first_step)
         codec_s *= slower
-        end_s = started_at_s + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
+        end_s = (
+            started_at_s
+            + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows))
+            + codec_s
+        )
         rows = tuple(
-            self._make_result(row, cost, started_at_s, end_s, codec_s, len(job.rows)) for row, cost in zip(job.rows, costs, strict=True)
+            self._make_result(row, cost, started_at_s, end_s, codec_s, len(job.rows))
+            for row, cost in zip(job.rows, costs, strict=True)
         )
         return ComputedBatch(rows=rows, at_s=end_s)
 
-    def _make_result(self, run: Run, cost: RunCost, started_at_s: float, end_s: float, codec_s: float, batch: int) -> Computed:
-        assert isinstance(run.payload, SimulatedPayload), "the worker got a payload that is not simulated"
+    def _make_result(
+        self, run: Run, cost: RunCost, started_at_s: float, end_s: float, codec_s: float, batch: int
+    ) -> Computed:
+        assert isinstance(run.payload, SimulatedPayload), (
+            "the worker got a payload that is not simulated"
+        )
         simulated_input = run.payload.simulated_input
         assert simulated_input.decision is not None, "the worker got a request without a decision"
         result: Payload
@@ -146,8 +199,11 @@ class Worker:
         else:
             decision = simulated_input.decision
             if self._tier == "device":  # which may compute a backup in place of the decision
-                decision = Decision(model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit)
+                decision = Decision(
+                    model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit
+                )
             result = self._answers.get_logits(decision, cost.exit, simulated_input.example)
+
         return Computed(
             request_id=run.request_id,
             payload=result,
@@ -161,19 +217,40 @@ class Worker:
         )
 
     def _get_cost(self, run: Run) -> RunCost:
-        """The cost of a run, from the cache if possible.  The request leaves early only if this run has its example's measured exit."""
+        """The cost of a run, from the cache if possible.
+
+        The request leaves early only if this run has its example's measured exit.
+        """
         payload = run.payload
-        assert isinstance(payload, SimulatedPayload), "the worker got a payload that is not simulated"
-        leaves = self._exit_by_example[run.variant][payload.simulated_input.example] if run.early else None
+        assert isinstance(payload, SimulatedPayload), (
+            "the worker got a payload that is not simulated"
+        )
+        leaves = (
+            self._exit_by_example[run.variant][payload.simulated_input.example]
+            if run.early
+            else None
+        )
         if leaves not in run.early:
             leaves = None
-        key = run.variant, run.start, run.stop, run.exit, run.early, payload.codec, run.codec, leaves
+
+        key = (
+            run.variant,
+            run.start,
+            run.stop,
+            run.exit,
+            run.early,
+            payload.codec,
+            run.codec,
+            leaves,
+        )
         if key not in self._cached:
             self._cached[key] = self._compute_cost(run, payload.codec, leaves)
         return self._cached[key]
 
     def _compute_cost(self, run: Run, codec: str, leaves: int | None) -> RunCost:
-        """Add the times of decoding, stages, heads and encoding up to the exit at which the request leaves."""
+        """Add the times of decoding, stages, heads and encoding up to the exit at which the request
+        leaves.
+        """
         info = self._profile.variants[run.variant]
         tier = self._tier
         profile = self._profile
@@ -182,9 +259,15 @@ class Worker:
         heads = [passed for passed in run.early if exit is None or passed <= exit]
         if exit is not None and exit not in heads:
             heads.append(exit)
+
         codec_s = info.codecs[codec].decode_s[tier][run.start] if codec != IDENTITY else 0.0
         if exit is None and run.codec != IDENTITY:
             codec_s += info.codecs[run.codec].encode_s[tier][run.stop]
-        stages_s = info.compute_s(tier, run.start, stop) + sum(info.head_s[tier][head] for head in heads)
-        stages_s *= self._profile.find_parts_factor(tier, run.variant, stop - run.start, bool(run.early))
+
+        stages_s = info.compute_s(tier, run.start, stop) + sum(
+            info.head_s[tier][head] for head in heads
+        )
+        stages_s *= self._profile.find_parts_factor(
+            tier, run.variant, stop - run.start, bool(run.early)
+        )
         return RunCost(stages_s, codec_s, exit)

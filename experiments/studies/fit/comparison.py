@@ -26,7 +26,10 @@ from drlctl.runtime.training.federated.evidence import (
 )
 
 TOLERANCE = 0.01
-"""The largest loss of accuracy that does not count as harm. With many examples, nearly any training shows a small loss in some class."""
+"""The largest loss of accuracy that does not count as harm.
+
+With many examples, nearly any training shows a small loss in some class.
+"""
 MIN_EXAMPLES = 10
 """Fewest examples for a verdict. With fewer, one lucky prediction is worth over ten points."""
 MAX_LIST_CHARS = 1000
@@ -57,7 +60,10 @@ class VersionComparison(msgspec.Struct, frozen=True):
     """The evidence for or against a new version."""
 
     changes: list[AccuracyChange] = []
-    """The change for each group, starting with the group of all examples. Empty if nothing was compared."""
+    """The change for each group, starting with the group of all examples.
+
+    Empty if nothing was compared.
+    """
     unmeasured: list[str] = []
     """The groups about which too little is known. They alone do not block a release."""
     least_gain: AccuracyChange | None = None

@@ -1,4 +1,6 @@
-"""The report of training jobs: a row and curves for each, and figures of the techniques that were run beside FedAvg."""
+"""The report of training jobs: a row and curves for each, and figures of the techniques that were
+run beside FedAvg.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,10 @@ STRAGGLERS = (
     "FedAvg (federated) waits for all clients in every round, the others for all but the slowest."
     " Nobody is stopped or slowed here, so the figure shows what that costs when it is not needed."
 )
-AIR = "MODELLED: the server gets only the noisy sum of the updates, over fading channels. Dashed: FedAvg with ordinary uploads."
+AIR = (
+    "MODELLED: the server gets only the noisy sum of the updates, over fading channels. Dashed:"
+    " FedAvg with ordinary uploads."
+)
 
 COLUMNS: dict[str, Callable[[FitSummary], str]] = {
     "accuracy": lambda job: f"{job.accuracy:.1%}" if job.accuracy is not None else "",
@@ -36,34 +41,86 @@ COLUMNS: dict[str, Callable[[FitSummary], str]] = {
     "waiting s": lambda job: f"{job.waiting_s:.1f}",
     "uplink down kB": lambda job: f"{job.uplink_down_bytes / 1e3:.1f}",
     "wan up kB": lambda job: f"{job.wan_up_bytes / 1e3:.1f}",
-    "kB to target": lambda job: f"{job.reached.uplink_bytes / 1e3:.0f}" if job.reached is not None else "",
+    "kB to target": lambda job: (
+        f"{job.reached.uplink_bytes / 1e3:.0f}" if job.reached is not None else ""
+    ),
     "raw kB": lambda job: f"{job.raw_bytes / 1e3:.1f}",
     "epsilon": lambda job: f"{job.epsilon:.2f}" if job.epsilon is not None else "",
     "missing": lambda job: str(job.missing),
 }
 LEGEND = (
     ("tau", "local steps per round"),
-    ("to target", f"until the target accuracy, or, for a job without one, until {NEAR_BEST:.0%} of its best accuracy; kB: up and down"),
-    ("seconds", "from the start of the job to the last weights, joining included, and evaluations where rounds waited for them"),
-    ("compute, transfer", "of the slowest client of each round; waiting: the rest of the time until the last update arrived"),
+    (
+        "to target",
+        (
+            f"until the target accuracy, or, for a job without one, until {NEAR_BEST:.0%} of its"
+            " best accuracy; kB: up and down"
+        ),
+    ),
+    (
+        "seconds",
+        (
+            "from the start of the job to the last weights, joining included, and evaluations"
+            " where rounds waited for them"
+        ),
+    ),
+    (
+        "compute, transfer",
+        (
+            "of the slowest client of each round; waiting: the rest of the time until the last"
+            " update arrived"
+        ),
+    ),
     ("kB", "bytes of frames, all clients and rounds together; raw: examples that left their owner"),
     ("energy", "all devices, MODELLED; missing: answers that never arrived"),
 )
-AIR_LEGEND = ("(modelled air)", "the server got only a MODELLED noisy sum; times and kB are those of the messages that carried the updates")
+AIR_LEGEND = (
+    "(modelled air)",
+    (
+        "the server got only a MODELLED noisy sum; times and kB are those of the messages that"
+        " carried the updates"
+    ),
+)
 
 
 def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
-    """The report of a run.  `rounds` by job are only for the figures."""
+    """The report of a run. `rounds` by job are only for the figures."""
     compared = run.jobs if run.version is None else (run.version,)
     return Report(
         "Training on the nodes",
         [
             Section("", [Text(run.emulated, "soft"), *_make_plots(run.jobs, rounds)]),
-            Section("Jobs", [make_fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(describe_missing_jobs(run), "list")]),
-            Section("", [_plot_curves(job, rounds[job.name]) for job in run.jobs if job.name in rounds]),
-            *(Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)]) for one in compared if one.comparison.changes),
-            *([Section("New version", [Text((run.version.describe(), *run.version.notes))])] if run.version is not None else []),
-            Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
+            Section(
+                "Jobs",
+                [
+                    make_fit_grid(run.jobs),
+                    Sheet("jobs", run.jobs),
+                    Text(describe_missing_jobs(run), "list"),
+                ],
+            ),
+            Section(
+                "", [_plot_curves(job, rounds[job.name]) for job in run.jobs if job.name in rounds]
+            ),
+            *(
+                Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)])
+                for one in compared
+                if one.comparison.changes
+            ),
+            *(
+                [Section("New version", [Text((run.version.describe(), *run.version.notes))])]
+                if run.version is not None
+                else []
+            ),
+            Section(
+                "Columns",
+                [
+                    Facts(
+                        (*LEGEND, AIR_LEGEND)
+                        if any(job.air is not None for job in run.jobs)
+                        else LEGEND
+                    )
+                ],
+            ),
         ],
     )
 
@@ -79,6 +136,7 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
     changes = list(comparison.changes)
     if comparison.least_gain is not None:
         changes.insert(1, comparison.least_gain)
+
     rows = tuple(
         (
             one.group,
@@ -90,13 +148,23 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
         )
         for one in changes
     )
-    return Grid(name="held-back", header=("group", "held back", "before", "after", "change, 95 % interval", "harm"), rows=rows)
+    return Grid(
+        name="held-back",
+        header=("group", "held back", "before", "after", "change, 95 % interval", "harm"),
+        rows=rows,
+    )
 
 
 def describe_missing_jobs(run: FitRun) -> list[str]:
-    """Lines about what is missing: jobs that were refused or failed, clients or attempts that rounds left out, and unfinished jobs."""
+    """Lines about what is missing: jobs that were refused or failed, clients or attempts that
+    rounds left out, and unfinished jobs.
+    """
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
-    lines += [f"{job.name}: {count} of {job.rounds} rounds went without {what}" for job in run.jobs for what, count in job.left_out.items()]
+    lines += [
+        f"{job.name}: {count} of {job.rounds} rounds went without {what}"
+        for job in run.jobs
+        for what, count in job.left_out.items()
+    ]
     if run.unplayed:
         return [*lines, f"not finished: {', '.join(run.unplayed)}"]
     return lines
@@ -117,10 +185,17 @@ def _plot_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Plot:
         return draw_curves(job, records)
 
     caption = "Serving latency is shown if the devices served requests during the job."
-    return Plot(name=f"rounds-{quote(job.name, safe='')}", title=f"Training curves: {job.name}", caption=caption, draw=draw)
+    return Plot(
+        name=f"rounds-{quote(job.name, safe='')}",
+        title=f"Training curves: {job.name}",
+        caption=caption,
+        draw=draw,
+    )
 
 
-def _make_plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:
+def _make_plots(
+    jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]
+) -> list[Plot]:
     federated = next((job for job in jobs if job.name == FEDERATED), None)
     if federated is None or federated.accuracy is None:
         return []
@@ -142,6 +217,16 @@ def _make_plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundR
         return None
 
     return [
-        Plot(name="stragglers", title="Gradient coding and its alternatives", caption=STRAGGLERS, draw=draw_stragglers),
-        Plot(name="over-the-air", title="Over-the-air aggregation (modelled)", caption=AIR, draw=draw_air),
+        Plot(
+            name="stragglers",
+            title="Gradient coding and its alternatives",
+            caption=STRAGGLERS,
+            draw=draw_stragglers,
+        ),
+        Plot(
+            name="over-the-air",
+            title="Over-the-air aggregation (modelled)",
+            caption=AIR,
+            draw=draw_air,
+        ),
     ]

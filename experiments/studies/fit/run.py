@@ -63,24 +63,34 @@ class _Line(msgspec.Struct, frozen=True):
 
 
 def read_fit_run(folder: RunFolder) -> tuple[FitRun, dict[str, list[RoundRecord]]]:
-    """The summary, and the rounds of each job; both are empty for a new run.  Raises InvalidInput if the files are corrupt."""
+    """The summary, and the rounds of each job; both are empty for a new run.
+
+    Raises InvalidInput if the files are corrupt.
+    """
     if not folder.summary.exists():
         return FitRun(folder="", emulated=(), jobs=()), {}
     rounds: dict[str, list[RoundRecord]] = {}
     try:
         run = msgspec.json.decode(folder.summary.read_bytes(), type=FitRun)
-        for line in msgspec.json.Decoder(_Line).decode_lines(folder.rounds.read_bytes() if folder.rounds.exists() else b""):
+        for line in msgspec.json.Decoder(_Line).decode_lines(
+            folder.rounds.read_bytes() if folder.rounds.exists() else b""
+        ):
             rounds.setdefault(line.job, []).append(line.record)
     except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
-        raise InvalidInput(f"{folder.summary} or {folder.rounds.name} is corrupt: {exc}; remove both, and every job runs again") from exc
+        raise InvalidInput(
+            f"{folder.summary} or {folder.rounds.name} is corrupt: {exc}; remove both, and every"
+            " job runs again"
+        ) from exc
     return run, rounds
 
 
 class FitLedger:
-    """The state of a run's jobs, saved before the next one begins, so that finished jobs do not run again."""
+    """The state of a run's jobs, saved before the next one begins, so that finished jobs do not run
+    again.
+    """
 
     def __init__(self, folder: RunFolder, jobs: Sequence[FitJob], emulated: Sequence[str]) -> None:
-        """Read the state of the run.  Raises InvalidInput if its files are corrupt."""
+        """Read the state of the run. Raises InvalidInput if its files are corrupt."""
         self._folder = folder
         self._jobs = tuple(jobs)
         self._emulated = tuple(emulated)
@@ -91,7 +101,11 @@ class FitLedger:
     @property
     def remaining(self) -> tuple[FitJob, ...]:
         """Jobs that are neither finished nor left out, in order."""
-        return tuple(job for job in self._jobs if job.name not in self._ended and job.name not in self._left_out)
+        return tuple(
+            job
+            for job in self._jobs
+            if job.name not in self._ended and job.name not in self._left_out
+        )
 
     @property
     def run(self) -> FitRun:
@@ -106,14 +120,19 @@ class FitLedger:
         )
 
     def add(self, job: FitJob, records: Sequence[RoundRecord]) -> None:
-        """Add a finished job with at least one record.  Raises OSError."""
+        """Add a finished job with at least one record. Raises OSError."""
         self._ended[job.name] = summarise_fit(job, records)
         self._rounds[job.name] = list(records)
-        lines = [_Line(each.name, record) for each in self._jobs if each.name in self._ended for record in self._rounds[each.name]]
+        lines = [
+            _Line(each.name, record)
+            for each in self._jobs
+            if each.name in self._ended
+            for record in self._rounds[each.name]
+        ]
         write_atomically(self._folder.rounds, msgspec.json.Encoder().encode_lines(lines))
         write_json(self._folder.summary, self.run)
 
     def leave_out(self, job: FitJob, reason: str) -> None:
-        """Leave out a job that was refused or failed.  Raises OSError."""
+        """Leave out a job that was refused or failed. Raises OSError."""
         self._left_out[job.name] = LeftOut(name=job.name, reason=reason)
         write_json(self._folder.summary, self.run)

@@ -46,12 +46,15 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     loss: float
     """Mean over clients in the last round."""
     reached: Reached | None
-    """The effort to reach the target accuracy, or `NEAR_BEST` of the best one if there is no target; None if not evaluated or reached."""
+    """The effort to reach the target accuracy, or `NEAR_BEST` of the best one if there is no
+    target; None if not evaluated or reached.
+    """
     compute_s: float
     transfer_s: float
     waiting_s: float
-    """`compute_s`, `transfer_s` and `waiting_s` sum to the time from sending the weights to the last update, over all rounds.
-    Aggregation, unmasking and evaluations are only in `seconds`."""
+    """`compute_s`, `transfer_s` and `waiting_s` sum to the time from sending the weights to the
+    last update, over all rounds. Aggregation, unmasking and evaluations are only in `seconds`.
+    """
     uplink_up_bytes: int
     uplink_down_bytes: int
     wan_up_bytes: int
@@ -117,14 +120,22 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
         masking_bytes=sum(cost.up_bytes + cost.down_bytes for cost in costs),
         masking_s=math.fsum(cost.exchange_s + cost.reveal_s for cost in costs),
         epsilon=records[-1].epsilon,
-        stragglers=f"{job.stragglers.rule} {job.stragglers.tolerated}" if job.stragglers is not None else "",
+        stragglers=f"{job.stragglers.rule} {job.stragglers.tolerated}"
+        if job.stragglers is not None
+        else "",
         air=_average_air_cost([record.air for record in records if record.air is not None]),
         snr_db=job.air.snr_db if job.air is not None else None,
         missing=sum(len(record.missing) for record in records),
         refused=sum(sum(record.refused.values()) for record in records),
         model=job.model,
         comparison=compare_versions(job, records[-1].comparison),
-        left_out=dict(Counter(f"{name}: {reason}" for record in records for name, reason in explain_left_out(record).items())),
+        left_out=dict(
+            Counter(
+                f"{name}: {reason}"
+                for record in records
+                for name, reason in explain_left_out(record).items()
+            )
+        ),
     )
 
 
@@ -144,13 +155,16 @@ def _average_air_cost(costs: Sequence[AirCost]) -> AirCost | None:
     )
 
 
-def _find_reached(job: FitJob, records: Sequence[RoundRecord], accuracies: Sequence[float]) -> Reached | None:
+def _find_reached(
+    job: FitJob, records: Sequence[RoundRecord], accuracies: Sequence[float]
+) -> Reached | None:
     if not accuracies:
         return None
     if job.target_accuracy is not None:
         wanted = job.target_accuracy
     else:
         wanted = NEAR_BEST * max(accuracies)
+
     for count, record in enumerate(records, 1):
         if record.accuracy is not None and record.accuracy >= wanted:
             past = records[:count]

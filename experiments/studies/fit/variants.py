@@ -1,7 +1,9 @@
-"""The jobs that `drlctl study fit` compares: one for each architecture and each training technique, all else equal.
+"""The jobs that `drlctl study fit` compares: one for each architecture and each training technique,
+all else equal.
 
-A variant here is a training job, not a form of a model.  Each is the base job as plain federated learning, with a few fields changed.
-The dicts in this module hold such changes: field of `FitJob` -> its value.
+A variant here is a training job, not a form of a model. Each is the base job as plain federated
+learning, with a few fields changed. The dicts in this module hold such changes: field of `FitJob`
+-> its value.
 """
 
 from __future__ import annotations
@@ -30,9 +32,14 @@ WITHOUT_UPDATES: dict[str, Any] = {
     "frozen_layers": 0,
     "secure_aggregation": False,
 }
-"""Architectures without an aggregator have no updates to compress or protect, and no base model to distribute."""
+"""Architectures without an aggregator have no updates to compress or protect, and no base model to
+distribute.
+"""
 PRETRAINED = "digits-pretrained"
-"""The model of the variants with transfer learning, if the job names none.  It is the default network after two epochs on digits."""
+"""The model of the variants with transfer learning, if the job names none.
+
+It is the default network after two epochs on digits.
+"""
 SECURE: dict[str, Any] = {
     "secure_aggregation": True, "compressor": "identity", "privacy": None, "aggregator": "fedavg", "sample_fraction": 1.0
 }  # fmt: skip
@@ -48,7 +55,10 @@ EDGES_BETWEEN = ("hierarchical", "split")
 
 
 def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
-    """Plain federated learning and the variants with these names; all without a name.  Raises InvalidInput for an unknown one."""
+    """Plain federated learning and the variants with these names; all without a name.
+
+    Raises InvalidInput for an unknown one.
+    """
     known = {job.name: job for job in make_all_variants(base)}
     for name in names:
         if name not in known:
@@ -57,13 +67,29 @@ def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
 
 
 def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
-    """The base job as `federated`, then its variants.  All have about as many local steps, so a job with tau 1 has more rounds."""
-    fixed = replace(base, tau=make_fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
-    # Besides its own technique, a variant switches off the settings of the base job that do not go with it.
+    """The base job as `federated`, then its variants.
+
+    All have about as many local steps, so a job with tau 1 has more rounds.
+    """
+    fixed = replace(
+        base,
+        tau=make_fixed_tau(base, base.tau.tau),
+        architecture="federated",
+        edge_rounds=1,
+        stragglers=None,
+        air=None,
+    )
+
+    # Besides its own technique, a variant switches off the settings of the base job that do not go
+    # with it.
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
         "federated, tau 1": {"tau": make_fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},
-        "federated, adaptive tau": {"tau": replace(base.tau, rule="adaptive", tau=1), "privacy": None, **OPEN},
+        "federated, adaptive tau": {
+            "tau": replace(base.tau, rule="adaptive", tau=1),
+            "privacy": None,
+            **OPEN,
+        },
         "hierarchical": {
             "architecture": "hierarchical",
             "privacy": None,
@@ -72,21 +98,47 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
             "rounds": max(1, base.rounds // 2),
             "compressor": "identity" if base.compressor.startswith("dgc") else base.compressor,
         },
-        **({} if base.data.private else {"centralised": {"architecture": "centralised", **WITHOUT_UPDATES}}),
-        "split": {"architecture": "split", "cut": base.cut or 1, "local": _simplify_local(base.local), **WITHOUT_UPDATES},
+        **(
+            {}
+            if base.data.private
+            else {"centralised": {"architecture": "centralised", **WITHOUT_UPDATES}}
+        ),
+        "split": {
+            "architecture": "split",
+            "cut": base.cut or 1,
+            "local": _simplify_local(base.local),
+            **WITHOUT_UPDATES,
+        },
         "local": {"architecture": "local", **WITHOUT_UPDATES},
         "gossip": {"architecture": "gossip", **WITHOUT_UPDATES},
         "gossip on a ring": {"architecture": "gossip", "peers": "ring", **WITHOUT_UPDATES},
-        **{f"compressor {name}": {"compressor": name, **OPEN} for name in ("qsgd8", "qsgd4", "topk1+ef", "topk3+sign+ef", "sign+ef")},
+        **{
+            f"compressor {name}": {"compressor": name, **OPEN}
+            for name in ("qsgd8", "qsgd4", "topk1+ef", "topk3+sign+ef", "sign+ef")
+        },
         "compressor dgc": {"compressor": "dgc", **OPEN, "local": replace(base.local, momentum=0.0)},
-        **{f"aggregator {name}": {"aggregator": name, "privacy": None, **OPEN} for name in AGGREGATORS if name != "fedavg"},
+        **{
+            f"aggregator {name}": {"aggregator": name, "privacy": None, **OPEN}
+            for name in AGGREGATORS
+            if name != "fedavg"
+        },
         "FedProx": {"local": replace(base.local, proximal=0.1)},
         "half of the clients": {"sample_fraction": 0.5, "privacy": None, **OPEN},
-        "transfer 2 layers frozen": {"model": base.model or PRETRAINED, "head_only": False, "frozen_layers": 2},
-        "transfer head only": {"model": base.model or PRETRAINED, "head_only": True, "frozen_layers": 0},
+        "transfer 2 layers frozen": {
+            "model": base.model or PRETRAINED,
+            "head_only": False,
+            "frozen_layers": 2,
+        },
+        "transfer head only": {
+            "model": base.model or PRETRAINED,
+            "head_only": True,
+            "frozen_layers": 0,
+        },
         **({"secure aggregation": SECURE} if base.data.num_clients >= MIN_HIDDEN else {}),
         "private": {
-            "privacy": PrivacyConfig(max_norm=1.0, noise_multiplier=0.3, sampling_fraction=base.sample_fraction),
+            "privacy": PrivacyConfig(
+                max_norm=1.0, noise_multiplier=0.3, sampling_fraction=base.sample_fraction
+            ),
             "aggregator": "fedavg",
             **OPEN,
         },
@@ -100,7 +152,10 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
 
 
 def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
-    """Rounds that do not wait for the slowest client, and over-the-air aggregation.  Private data have no copies."""
+    """Rounds that do not wait for the slowest client, and over-the-air aggregation.
+
+    Private data have no copies.
+    """
     plain = {**SECURE, "secure_aggregation": False, "local": replace(base.local, momentum=0.0)}
     rules = {"slowest left out": "leave_out", "backup copies": "backup", "gradient coding": "coded"}
     may_copy = not base.data.private
@@ -111,12 +166,17 @@ def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
             if base.data.num_clients > 1 and (may_copy or rule == "leave_out")
         },
         **{
-            f"over the air {ratio:+g} dB".replace("-", "minus ").replace("+", "plus "): {**plain, "air": AirSpec(snr_db=ratio)}
+            f"over the air {ratio:+g} dB".replace("-", "minus ").replace("+", "plus "): {
+                **plain,
+                "air": AirSpec(snr_db=ratio),
+            }
             for ratio in RATIOS_DB
         },
     }
 
 
 def _simplify_local(local: LocalSpec) -> LocalSpec:
-    """Turn off the proximal term and gradient clipping, which need the gradient of the whole network."""
+    """Turn off the proximal term and gradient clipping, which need the gradient of the whole
+    network.
+    """
     return replace(local, proximal=0.0, max_gradient_norm=0.0)

@@ -1,7 +1,8 @@
 """The measurements of a level, with the same names for training and for inference.
 
-A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
-`drlctl study levels` runs a training job and some requests for each level.  This module reduces both to one `LevelSummary`.
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to
+all on the device (scale.py). `drlctl study levels` runs a training job and some requests for each
+level. This module reduces both to one `LevelSummary`.
 """
 
 from __future__ import annotations
@@ -26,17 +27,31 @@ class Measures(msgspec.Struct, frozen=True, kw_only=True):
     """The measurements of a whole training job, or of one request."""
 
     offloaded_bytes: float
-    """Bytes sent by the devices.  Training: the total of all devices.  Inference: mean per request."""
+    """Bytes sent by the devices.
+
+    Training: the total of all devices. Inference: mean per request.
+    """
     num_links: int
     """Links that offloaded data crossed."""
     transfer_s: float
-    """Transfer time.  Training: of the slowest client, over all rounds.  Inference: median over requests, both ways."""
+    """Transfer time.
+
+    Training: of the slowest client, over all rounds. Inference: median over requests, both ways.
+    """
     compute_s: float
-    """Computing time.  Training: of the slowest client, over all rounds.  Inference: median over requests, summed over the tiers."""
+    """Computing time.
+
+    Training: of the slowest client, over all rounds. Inference: median over requests, summed over
+    the tiers.
+    """
     device_joules: float
-    """Modelled device energy.  Training: the total of all devices.  Inference: mean per request."""
+    """Modelled device energy. Training: the total of all devices. Inference: mean per request."""
     exposed: float
-    """Privacy.  Training: bytes of raw examples that left their owner.  Inference: mean distance correlation of sent data and input."""
+    """Privacy.
+
+    Training: bytes of raw examples that left their owner. Inference: mean distance correlation of
+    sent data and input.
+    """
     wan_bytes: float
     """Bytes over the WAN link, in both directions."""
     accuracy: float | None
@@ -50,7 +65,9 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     trained: str
     """The training as text: `hierarchical, server on the cloud`, or `local`."""
     placement: str
-    """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`.  Empty if that request has no decision."""
+    """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`. Empty if that
+    request has no decision.
+    """
     training: Measures
     inference: Measures
     latency_s: float | None
@@ -58,9 +75,12 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     failed: int
     served_accuracy: float
-    """Accuracy of the served network on the test split; mean over the devices if each has its own network."""
+    """Accuracy of the served network on the test split; mean over the devices if each has its own
+    network.
+    """
     accuracy_range: tuple[float, float]
-    """Lowest and highest accuracy over the devices' networks; equal if all have the same network."""
+    """Lowest and highest accuracy over the devices' networks; equal if all have the same network.
+    """
 
 
 def measure_training(summary: FitSummary) -> Measures:
@@ -78,10 +98,14 @@ def measure_training(summary: FitSummary) -> Measures:
 
 
 def measure_inference(records: Sequence[Record]) -> Measures:
-    """The measurements of a level's requests; times are those of answered ones.  Raises InvalidInput if none was answered."""
+    """The measurements of a level's requests; times are those of answered ones.
+
+    Raises InvalidInput if none was answered.
+    """
     answered = [record.breakdown for record in records if not record.failed]
     if not answered:
         raise InvalidInput(f"no request was answered: {records[0].message or records[0].status}")
+
     figures = Figures(**measure(tabulate_records(records), Figures))
     return Measures(
         offloaded_bytes=figures.uplink_bytes_mean,
@@ -90,24 +114,36 @@ def measure_inference(records: Sequence[Record]) -> Measures:
         compute_s=float(np.median([sum(breakdown.compute_s) for breakdown in answered])),
         device_joules=figures.energy_joules_mean,
         exposed=figures.leakage_mean,
-        wan_bytes=figures.wan_bytes_mean + float(np.mean([record.down_bytes[1] for record in records])),
+        wan_bytes=figures.wan_bytes_mean
+        + float(np.mean([record.down_bytes[1] for record in records])),
         accuracy=figures.accuracy,
     )
 
 
 def summarise_level(
-    level: Level, job: FitJob, trained: FitSummary, networks: Sequence[Manifest], records: Sequence[Record]
+    level: Level,
+    job: FitJob,
+    trained: FitSummary,
+    networks: Sequence[Manifest],
+    records: Sequence[Record],
 ) -> LevelSummary:
-    """The results of a level from its training job, the networks that it trained, and its requests.  Raises as `measure_inference`."""
+    """The results of a level from its training job, the networks that it trained, and its requests.
+
+    Raises as `measure_inference`.
+    """
     figures = Figures(**measure(tabulate_records(records), Figures))
-    # A manifest has an accuracy for each exit.  The last exit is the full network.
+    # A manifest has an accuracy for each exit. The last exit is the full network.
     accuracies = [manifest.variants[VARIANT].accuracy["test"][-1] for manifest in networks]
     decision = records[0].decision
     return LevelSummary(
         key=level.key,
         name=level.name,
-        trained=job.architecture if job.architecture == "local" else f"{job.architecture}, server on the {job.root}",
-        placement=_format_stages(decision.cuts, networks[0].num_stages) if decision is not None else "",
+        trained=job.architecture
+        if job.architecture == "local"
+        else f"{job.architecture}, server on the {job.root}",
+        placement=_format_stages(decision.cuts, networks[0].num_stages)
+        if decision is not None
+        else "",
         training=measure_training(trained),
         inference=measure_inference(records),
         latency_s=figures.latency_p50_s,
@@ -120,4 +156,8 @@ def summarise_level(
 
 def _format_stages(cuts: tuple[int, int], end: int) -> str:
     """Describe which stages each tier runs, such as `edge [0,2) cloud [2,3)`."""
-    return " ".join(f"{tier} [{start},{stop})" for tier, start, stop in list_tier_stages(cuts, end) if start < stop)
+    return " ".join(
+        f"{tier} [{start},{stop})"
+        for tier, start, stop in list_tier_stages(cuts, end)
+        if start < stop
+    )

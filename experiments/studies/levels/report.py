@@ -1,6 +1,7 @@
 """The report of the levels: two rows for each, its training job and one request of its inference.
 
-A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to
+all on the device (scale.py).
 """
 
 from __future__ import annotations
@@ -25,12 +26,42 @@ COLUMNS = {
 """Title -> field of `Measures`."""
 LEGEND = (
     *((level.key, level.name) for level in LEVELS),
-    ("rows", "the figures of training are for the whole job and all devices together, those of inference for one request"),
-    ("accuracy", "training, on the test split (level 6: mean over the devices' own networks); inference, of the requests"),
-    ("offloaded", "bytes up from the devices; path: links that they crossed one after another; WAN: bytes both ways"),
-    ("transfer, compute", "training, of the slowest client, all rounds; inference, median over requests, all tiers and links together"),
+    (
+        "rows",
+        (
+            "the figures of training are for the whole job and all devices together, those of"
+            " inference for one request"
+        ),
+    ),
+    (
+        "accuracy",
+        (
+            "training, on the test split (level 6: mean over the devices' own networks);"
+            " inference, of the requests"
+        ),
+    ),
+    (
+        "offloaded",
+        (
+            "bytes up from the devices; path: links that they crossed one after another; WAN:"
+            " bytes both ways"
+        ),
+    ),
+    (
+        "transfer, compute",
+        (
+            "training, of the slowest client, all rounds; inference, median over requests, all"
+            " tiers and links together"
+        ),
+    ),
     ("device energy", "MODELLED"),
-    ("privacy", "training, raw bytes that left their owner; inference, distance correlation of sent data and input (1: the input itself)"),
+    (
+        "privacy",
+        (
+            "training, raw bytes that left their owner; inference, distance correlation of sent"
+            " data and input (1: the input itself)"
+        ),
+    ),
 )
 
 
@@ -65,12 +96,21 @@ def make_level_grid(summaries: Sequence[LevelSummary]) -> Grid:
     for one in summaries:
         rows.append(_format_row(one.key, "training", one.training, one.trained))
         rows.append(_format_row(one.key, "inference", one.inference, one.placement))
-    return Grid(name="levels", header=("level", "accuracy", *COLUMNS, "how"), rows=tuple(rows), prose="how")
+    return Grid(
+        name="levels", header=("level", "accuracy", *COLUMNS, "how"), rows=tuple(rows), prose="how"
+    )
 
 
 def _format_row(key: str, part: str, measures: Measures, how: str) -> tuple[str, ...]:
-    cells = (format_measure(part, quantity, getattr(measures, quantity)) for quantity in COLUMNS.values())
-    return (f"{key}: {part}", f"{measures.accuracy:.1%}" if measures.accuracy is not None else "", *cells, how)
+    cells = (
+        format_measure(part, quantity, getattr(measures, quantity)) for quantity in COLUMNS.values()
+    )
+    return (
+        f"{key}: {part}",
+        f"{measures.accuracy:.1%}" if measures.accuracy is not None else "",
+        *cells,
+        how,
+    )
 
 
 def format_measure(part: str, quantity: str, value: float) -> str:

@@ -1,10 +1,12 @@
-"""Inference for `drlctl study levels`: the same images through the network and the placement of every level, on live nodes.
+"""Inference for `drlctl study levels`: the same images through the network and the placement of
+every level, on live nodes.
 
-A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
-Its network is the one that was trained there.  Its placement is the one decision that all requests to that network get.
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to
+all on the device (scale.py). Its network is the one that was trained there. Its placement is the
+one decision that all requests to that network get.
 
-The levels take turns, and a different one begins each time, so that disturbances of the host affect all levels alike.  Requests are sent
-one at a time, so there are no queues.
+The levels take turns, and a different one begins each time, so that disturbances of the host affect
+all levels alike. Requests are sent one at a time, so there are no queues.
 """
 
 from __future__ import annotations
@@ -45,32 +47,64 @@ class _Placement(NamedTuple):
 
 
 def serve_levels(
-    scenario: Scenario, networks: Mapping[Place, Sequence[Path]], num_requests: int, folder: RunFolder, progress: Progress
+    scenario: Scenario,
+    networks: Mapping[Place, Sequence[Path]],
+    num_requests: int,
+    folder: RunFolder,
+    progress: Progress,
 ) -> list[Record]:
-    """Answer `num_requests` images of the test split at every level, and write the records, whose policy is the key of the level.
+    """Answer `num_requests` images of the test split at every level, and write the records, whose
+    policy is the key of the level.
 
-    At level 6, where each device has its own network, the networks take turns.  Raises SystemFailure if a node does not start or a tier
-    does not report, PeerLost if the device does not answer, InvalidModel for a network that cannot be cut, OSError.
+    At level 6, where each device has its own network, the networks take turns. Raises SystemFailure
+    if a node does not start or a tier does not report, PeerLost if the device does not answer,
+    InvalidModel for a network that cannot be cut, OSError.
     """
     progress("starting nodes to serve", 0.0)
     examples = load_sample(networks["cloud"][0], "test")
-    chosen = np.random.default_rng(scenario.fit.seed).permutation(np.resize(np.arange(len(examples.labels)), num_requests))
-    placements = {level: [_place(level, network, scenario.topology) for network in networks[level.training]] for level in LEVELS}
+    chosen = np.random.default_rng(scenario.fit.seed).permutation(
+        np.resize(np.arange(len(examples.labels)), num_requests)
+    )
+    placements = {
+        level: [_place(level, network, scenario.topology) for network in networks[level.training]]
+        for level in LEVELS
+    }
     directories = dict.fromkeys(directory for group in networks.values() for directory in group)
-    common = {"run": folder.path.name, "scenario": scenario.name, "system": "live", "seed": scenario.fit.seed}
+    common = {
+        "run": folder.path.name,
+        "scenario": scenario.name,
+        "system": "live",
+        "seed": scenario.fit.seed,
+    }
     records = []
-    with open_device_session(scenario.topology, directories) as session, RecordWriter(folder.records) as writer:
+    with (
+        open_device_session(scenario.topology, directories) as session,
+        RecordWriter(folder.records) as writer,
+    ):
         for placed in (each for group in placements.values() for each in group):
             _infer(session, placed, examples.images[0], examples.labels[0])  # warm-up
         start_s = time.perf_counter()
         for request, example in enumerate(chosen.tolist()):
-            progress(f"request {request + 1} of {num_requests} at every level", request / num_requests)
+            progress(
+                f"request {request + 1} of {num_requests} at every level", request / num_requests
+            )
             first = request % len(LEVELS)
             for level in (*LEVELS[first:], *LEVELS[:first]):
                 placed = placements[level][request % len(placements[level])]
-                own = {"policy": level.key, "request_id": request, "example": example, "arrival_s": time.perf_counter() - start_s}
-                outcome = _infer(session, placed, examples.images[example], examples.labels[example])
-                records.append(build_record(outcome, compute_cost_terms(scenario.objective, outcome), **common, **own))
+                own = {
+                    "policy": level.key,
+                    "request_id": request,
+                    "example": example,
+                    "arrival_s": time.perf_counter() - start_s,
+                }
+                outcome = _infer(
+                    session, placed, examples.images[example], examples.labels[example]
+                )
+                records.append(
+                    build_record(
+                        outcome, compute_cost_terms(scenario.objective, outcome), **common, **own
+                    )
+                )
                 writer.write(records[-1:])
     return records
 

@@ -1,4 +1,6 @@
-"""A live comparison of policies: episodes on the live system, the same ones in the simulator, and the summary."""
+"""A live comparison of policies: episodes on the live system, the same ones in the simulator, and
+the summary.
+"""
 
 from __future__ import annotations
 
@@ -36,38 +38,64 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """They replace forbidden decisions, live and in the simulator."""
     make_system: Callable[[], System]
     simulated_policies: Mapping[str, EvaluatedPolicy] = {}
-    """The same policies for the simulator.  They decide in this process, also the one that the device runs live."""
+    """The same policies for the simulator.
+
+    They decide in this process, also the one that the device runs live.
+    """
     make_simulator: Callable[[], System] | None = None
     fallback: Policy | None = None
-    """Decides in the simulator when a policy has no decision, as the device's fallback does live."""
+    """Decides in the simulator when a policy has no decision, as the device's fallback does live.
+    """
     sources: RecordSources = RecordSources()
     best_heuristic: str | None = None
-    """The heuristic that costs least in other episodes, to compare the learned policy with; None: the cheapest in this evaluation."""
+    """The heuristic that costs least in other episodes, to compare the learned policy with; None:
+    the cheapest in this evaluation.
+    """
 
 
 def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_progress) -> Summary:
-    """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl, episodes.csv and summary.json into its folder.
+    """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl,
+    episodes.csv and summary.json into its folder.
 
-    Failed episodes are in `Summary.failures`.  Raises InvalidInput if all failed, OSError if the folder cannot be written, and the
-    exceptions of the first call of `make_system`.
+    Failed episodes are in `Summary.failures`. Raises InvalidInput if all failed, OSError if the
+    folder cannot be written, and the exceptions of the first call of `make_system`.
     """
     info = replace(folder.load_info(), best_heuristic=matchup.best_heuristic)
     write_json(folder.info, info)
     run = partial(
-        evaluate, matchup.scenario, seeds=info.seeds, run=info.name, fallback=matchup.fallback, rules=matchup.rules, progress=progress
+        evaluate,
+        matchup.scenario,
+        seeds=info.seeds,
+        run=info.name,
+        fallback=matchup.fallback,
+        rules=matchup.rules,
+        progress=progress,
     )
     with RecordWriter(folder.records) as writer:
-        failures = run(matchup.make_system, matchup.policies, sources=matchup.sources, writer=writer).failures
+        failures = run(
+            matchup.make_system, matchup.policies, sources=matchup.sources, writer=writer
+        ).failures
+
     if matchup.make_simulator is not None:
         sources = replace(matchup.sources, replayer=None)
         with RecordWriter(folder.simulated) as writer:
-            simulated = run(matchup.make_simulator, matchup.simulated_policies, system_kind="simulated", sources=sources, writer=writer)
-        failures += tuple(replace(failure, error=f"in the simulator: {failure.error}") for failure in simulated.failures)
+            simulated = run(
+                matchup.make_simulator,
+                matchup.simulated_policies,
+                system_kind="simulated",
+                sources=sources,
+                writer=writer,
+            )
+        failures += tuple(
+            replace(failure, error=f"in the simulator: {failure.error}")
+            for failure in simulated.failures
+        )
     return _sum_up(folder, failures)
 
 
 def summarise_run(folder: RunFolder) -> Summary:
-    """Compute the summary of a finished or interrupted live run again from its files, or read that of a simulated run.
+    """Compute the summary of a finished or interrupted live run again from its files, or read that
+    of a simulated run.
 
     Raises InvalidInput.
     """
@@ -80,9 +108,18 @@ def summarise_run(folder: RunFolder) -> Summary:
 
 def _sum_up(folder: RunFolder, failures: tuple[EpisodeFailure, ...]) -> Summary:
     records = read_records(folder.records)
-    gap = compare_sim_to_live(records, tabulate_arms(read_records(folder.simulated)) if folder.simulated.exists() else {})
+    gap = compare_sim_to_live(
+        records, tabulate_arms(read_records(folder.simulated)) if folder.simulated.exists() else {}
+    )
     results = tabulate_arms(records)
-    summary = summarise(folder.load_info(), folder.load_scenario(), results, records=records, gap=gap, failures=failures)
+    summary = summarise(
+        folder.load_info(),
+        folder.load_scenario(),
+        results,
+        records=records,
+        gap=gap,
+        failures=failures,
+    )
     write_json(folder.summary, summary)
     write_episodes(folder.episodes, results, {})
     return summary

@@ -1,7 +1,8 @@
 """The conclusions that a summary allows: whether the learned policy is better, and by how much.
 
-A summary has two comparisons.  Each policy's `difference` is against `Summary.reference`.  `Summary.comparison` sets the learned policy
-against the best heuristic, which is its own `reference`; it is None if either is missing, or they have too few common episodes.
+A summary has two comparisons. Each policy's `difference` is against `Summary.reference`.
+`Summary.comparison` sets the learned policy against the best heuristic, which is its own
+`reference`; it is None if either is missing, or they have too few common episodes.
 """
 
 from __future__ import annotations
@@ -17,13 +18,17 @@ VERDICTS = {"cheaper": "beats", "unclear": "ties with", "dearer": "loses to"}
 ENOUGH_SEEDS = 5
 """With fewer seeds, intervals are several times longer."""
 OWN_SHARE = 0.99
-"""If a policy decides less than this share of its requests, its figures are partly those of the device's fallback."""
+"""If a policy decides less than this share of its requests, its figures are partly those of the
+device's fallback.
+"""
 
 
 def list_disturbances(summary: Summary) -> list[str]:
     """The names of the disturbances of a live run, which the caveats explain."""
     found = {
-        "steal time": any(is_disturbed(policy.host_steal_max) for policy in summary.policies.values()),
+        "steal time": any(
+            is_disturbed(policy.host_steal_max) for policy in summary.policies.values()
+        ),
         "failovers or late decisions": bool(describe_fallbacks(summary)),
         "failed episodes": bool(summary.failures),
     }
@@ -31,23 +36,33 @@ def list_disturbances(summary: Summary) -> list[str]:
 
 
 def describe_steal_time(summary: Summary) -> list[str]:
-    """Sentences about steal time: the measures against it, and the policies that it disturbed nevertheless."""
+    """Sentences about steal time: the measures against it, and the policies that it disturbed
+    nevertheless.
+    """
     notices = [NOTICE] if summary.kept_awake else []
     num_repeated = sum(policy.episodes_repeated for policy in summary.policies.values())
     if num_repeated:
         notices.append(
-            f"{num_repeated} episode{'s were' if num_repeated > 1 else ' was'} repeated because steal time reached {DISTURBING_STEAL:.0%};"
-            " the attempt with less of it counts"
+            f"{num_repeated} episode{'s were' if num_repeated > 1 else ' was'} repeated because"
+            f" steal time reached {DISTURBING_STEAL:.0%}; the attempt with less of it counts"
         )
-    most = {name: policy.host_steal_max for name, policy in summary.policies.items() if policy.host_steal_max is not None}
+
+    most = {
+        name: policy.host_steal_max
+        for name, policy in summary.policies.items()
+        if policy.host_steal_max is not None
+    }
     names = [name for name, share in most.items() if is_disturbed(share)]
     if not names:
         return notices
+
     worst = max(most.values())
     return [
         *notices,
-        f"steal time reached {worst:.0%} during an episode of {', '.join(names)} and is part of the live figures;"
-        " repeat the run on a quieter host",
+        (
+            f"steal time reached {worst:.0%} during an episode of {', '.join(names)} and is part of"
+            " the live figures; repeat the run on a quieter host"
+        ),
     ]
 
 
@@ -57,20 +72,33 @@ def describe_few_seeds(summary: Summary) -> list[str]:
     if num >= ENOUGH_SEEDS:
         return []
     return [
-        f"{num} seed{'s say' if num > 1 else ' says'} little, and only large differences can be clear:"
-        f" run {ENOUGH_SEEDS} or more, or hundreds of simulated episodes with `drlctl evaluate --simulated`"
+        (
+            f"{num} seed{'s say' if num > 1 else ' says'} little, and only large differences can be"
+            f" clear: run {ENOUGH_SEEDS} or more, or hundreds of simulated episodes with `drlctl"
+            " evaluate --simulated`"
+        )
     ]
 
 
 def describe_fallbacks(summary: Summary) -> list[str]:
-    """A sentence about the policies that decided less than `OWN_SHARE` of their live requests themselves."""
-    shares = {name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()}
-    affected = [f"{share:.0%} of {name}'s" for name, share in shares.items() if 1 - share < OWN_SHARE]
+    """A sentence about the policies that decided less than `OWN_SHARE` of their live requests
+    themselves.
+    """
+    shares = {
+        name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()
+    }
+    affected = [
+        f"{share:.0%} of {name}'s" for name, share in shares.items() if 1 - share < OWN_SHARE
+    ]
     if not affected or summary.system != "live":
         return []
+
     return [
-        f"the fallback decided {' and '.join(affected)} requests, after a failover or a late decision;"
-        " against late decisions, use a quiet machine or raise topology.decision_budget_s"
+        (
+            f"the fallback decided {' and '.join(affected)} requests, after a failover or a late"
+            " decision; against late decisions, use a quiet machine or raise"
+            " topology.decision_budget_s"
+        )
     ]
 
 
@@ -79,26 +107,46 @@ def describe_lost_episodes(summary: Summary) -> list[str]:
     seeds: dict[tuple[str, str], list[str]] = {}
     for failure in summary.failures:
         seeds.setdefault((failure.policy, failure.error), []).append(str(failure.seed))
-    return [f"{policy}, seed{'s' if len(lost) > 1 else ''} {', '.join(lost)}: {error}" for (policy, error), lost in seeds.items()]
+    return [
+        f"{policy}, seed{'s' if len(lost) > 1 else ''} {', '.join(lost)}: {error}"
+        for (policy, error), lost in seeds.items()
+    ]
 
 
 def write_headline(summary: Summary) -> str:
-    """The verdict of a run.  A difference is clear if its 95 % interval does not contain 0."""
+    """The verdict of a run. A difference is clear if its 95 % interval does not contain 0."""
     comparison = summary.comparison
     if comparison is None:
         best, policy = next(iter(summary.policies.items()))  # they are sorted by cost
         cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
         if summary.learned is not None and select_heuristics(summary.policies, summary.learned):
-            return f"{cheapest}; there are too few common episodes to compare {summary.learned} with the others."
+            return (
+                f"{cheapest}; there are too few common episodes to compare {summary.learned} with"
+                " the others."
+            )
         return f"{cheapest}."
+
     verdict = comparison.difference.verdict
-    outcome = "has no clear result against" if comparison.difference.interval == TOO_FEW else VERDICTS[verdict]
+    outcome = (
+        "has no clear result against"
+        if comparison.difference.interval == TOO_FEW
+        else VERDICTS[verdict]
+    )
     rival = "the simulator's best baseline" if comparison.chosen_before else "the best baseline"
-    headline = f"{comparison.policy} {outcome} {rival}, {comparison.reference}: cost {comparison.difference.phrase}."
+    headline = (
+        f"{comparison.policy} {outcome} {rival}, {comparison.reference}: cost"
+        f" {comparison.difference.phrase}."
+    )
     if (other := summary.hindsight) is not None and other.difference.verdict == "dearer":
-        return f"{headline} It loses to {other.reference}, the best in this run: cost {other.difference.phrase}."
+        return (
+            f"{headline} It loses to {other.reference}, the best in this run: cost"
+            f" {other.difference.phrase}."
+        )
     if verdict == "unclear" and comparison.alike_fraction is not None:
-        return f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the requests."
+        return (
+            f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the"
+            " requests."
+        )
     return headline
 
 
@@ -117,18 +165,34 @@ def list_caveats(summary: Summary) -> list[str]:
         *summary.emulation,
         *summary.modelled,
     ]
+
     # `summary.nodes` are sentences about the machines of a site.
     caveats += [*summary.nodes, *describe_unmodelled(summary.not_modelled)]
     if summary.simulator is not None:
-        caveats.insert(0, f"SIMULATED: all policies ran in the {summary.simulator} simulator; the intervals do not include its error")
+        caveats.insert(
+            0,
+            f"SIMULATED: all policies ran in the {summary.simulator} simulator; the intervals do"
+            " not include its error",
+        )
     if summary.learned is not None and summary.policies[summary.learned].trainings == 1:
-        caveats.append(f"{summary.learned} is one training; another training seed gives another policy")
+        caveats.append(
+            f"{summary.learned} is one training; another training seed gives another policy"
+        )
+
     caveats += [f"INCOMPLETE: {line}" for line in describe_lost_episodes(summary)]
-    incomplete = [name for name, policy in summary.policies.items() if policy.episodes != len(summary.seeds)]
+    incomplete = [
+        name for name, policy in summary.policies.items() if policy.episodes != len(summary.seeds)
+    ]
     if incomplete:
-        caveats.append(f"episodes are missing, so the means of these policies are not comparable: {', '.join(incomplete)}")
+        caveats.append(
+            "episodes are missing, so the means of these policies are not comparable:"
+            f" {', '.join(incomplete)}"
+        )
     if summary.comparison is not None and not summary.comparison.chosen_before:
-        caveats.append("the best heuristic was chosen on the same requests, which favours the heuristics")
+        caveats.append(
+            "the best heuristic was chosen on the same requests, which favours the heuristics"
+        )
+
     gap = summary.sim_to_live
     if gap is not None and gap.same_winner is False:
         caveats.append("the cheapest policy in the simulator is not the cheapest one live")

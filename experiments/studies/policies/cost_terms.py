@@ -18,13 +18,17 @@ _WORDS = {
 
 
 def format_cost_definition(objective: Objective) -> str:
-    """The cost in words, such as `4 per second of latency + 1 for a missed deadline + ...`.  Terms with weight 0 are left out."""
+    """The cost in words, such as `4 per second of latency + 1 for a missed deadline + ...`.
+
+    Terms with weight 0 are left out.
+    """
     terms = []
     for name, term in TERMS.items():
         weight = getattr(objective, term.weight)
         words, unit = _WORDS.get(name, (f"per unit of {name}", 1))
         if weight:
             terms.append(f"{weight * unit:g} {words}")
+
     gains = [
         f" - {weight:g} per unit by which the training loss falls"
         for term in JOB_TERMS.values()

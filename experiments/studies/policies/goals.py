@@ -1,11 +1,13 @@
 """The check of goals in the simulator: whether a policy meets them, and what each goal costs.
 
-A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS` on traffic and energy.
-At the end of an episode, each goal is "met", "at risk" or "violated" on each device.  Its cost is the change in latency and misses.
-The caller supplies the policy: a trained one (a bundle), or else the pretrained agent that comes with drlctl.
+A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS`
+on traffic and energy. At the end of an episode, each goal is "met", "at risk" or "violated" on each
+device. Its cost is the change in latency and misses. The caller supplies the policy: a trained one
+(a bundle), or else the pretrained agent that comes with drlctl.
 
-`check_goals` simulates the policy with the scenario's goals.  It then changes one goal at a time: it leaves the goal out, or multiplies
-its limit by each of `FACTORS`.  `report_goals` shows these rows in the report of a simulated comparison.
+`check_goals` simulates the policy with the scenario's goals. It then changes one goal at a time: it
+leaves the goal out, or multiplies its limit by each of `FACTORS`. `report_goals` shows these rows
+in the report of a simulated comparison.
 """
 
 from __future__ import annotations
@@ -47,7 +49,12 @@ class GoalRow(msgspec.Struct, frozen=True):
     """Goal -> state -> the number of simulated devices in that state."""
 
 
-def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Scenario], BatchPolicy], progress: Progress) -> list[GoalRow]:
+def check_goals(
+    scenario: Scenario,
+    profile: Profile,
+    make_policy: Callable[[Scenario], BatchPolicy],
+    progress: Progress,
+) -> list[GoalRow]:
     """A row for the given goals, and then one for each change."""
     cases = {("", 1.0): scenario} | _vary_goals(scenario)
     rows: list[GoalRow] = []
@@ -56,16 +63,26 @@ def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Sce
         policy = make_policy(changed)
         run = run_goals(changed, profile, policy, FIRST_SEED)
         summaries = summarise_goals({str(index): views for index, views in enumerate(run.devices)})
-        rows.append(GoalRow(*change, run.latency_s, run.in_time, {one.worst.name: one.num_devices for one in summaries}))
+        rows.append(
+            GoalRow(
+                *change,
+                run.latency_s,
+                run.in_time,
+                {one.worst.name: one.num_devices for one in summaries},
+            )
+        )
     return rows
 
 
 def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
-    # (Goal, factor) -> the scenario with that goal multiplied by the factor.  The factor 0 leaves the goal out.
+    # (Goal, factor) -> the scenario with that goal multiplied by the factor. The factor 0 leaves
+    # the goal out.
     cases = {}
     for name, factor in (("in_time", 0.0), *itertools.product(LIMITS, (*FACTORS, 0.0))):
         if limit := getattr(scenario.goals, name):
-            cases[name, factor] = replace(scenario, goals=replace(scenario.goals, **{name: factor * limit or None}))
+            cases[name, factor] = replace(
+                scenario, goals=replace(scenario.goals, **{name: factor * limit or None})
+            )
     return cases
 
 
@@ -82,36 +99,61 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
         in_time = f"{100 * (given.in_time - without.in_time):+z.2f} points"
         effect = f"it changes the latency by {latency}, and the SLO attainment by {in_time}"
         lines.append(f"{name} is {states} of {sum(counts.values())} simulated devices; {effect}")
+
     grid = Grid(
         header=("goals", "on time", "mean ms", *(f"meet {name}" for name in given.states)),
         rows=tuple(_list_cells(row, given) for row in rows),
         name="goals",
     )
     caption = "Mean latency and missed deadlines with smaller and larger limits."
-    return [Text(lines), grid, Plot(name="goals", title="What the limits cost", caption=caption, draw=partial(_draw, rows))]
+    return [
+        Text(lines),
+        grid,
+        Plot(
+            name="goals", title="What the limits cost", caption=caption, draw=partial(_draw, rows)
+        ),
+    ]
 
 
 def _list_cells(row: GoalRow, given: GoalRow) -> tuple[str, ...]:
     label = f"{row.changed} x {row.factor:g}" if row.factor else f"without {row.changed}"
     num_met = (str(row.states[name]["met"]) if name in row.states else "" for name in given.states)
-    return label if row.changed else "as given", f"{row.in_time:.2%}", f"{1e3 * row.latency_s:.0f}", *num_met
+    return (
+        label if row.changed else "as given",
+        f"{row.in_time:.2%}",
+        f"{1e3 * row.latency_s:.0f}",
+        *num_met,
+    )
 
 
 def _draw(rows: Sequence[GoalRow]) -> Figure | None:
-    from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below, label_log_axis
+    from drlctl.experiments.output.style import (
+        COLUMN_INCHES,
+        Figure,
+        add_legend_below,
+        label_log_axis,
+    )
 
     figure = Figure(figsize=(COLUMN_INCHES, 3.2))
     latency, misses = figure.subplots(2, sharex=True)
     for name in filter(rows[0].states.__contains__, LIMITS):
         # The line of a limit has its multiples, and the row "as given" at the factor 1.
-        line = sorted((row for row in rows if row.factor and row.changed in ("", name)), key=lambda row: row.factor)
+        line = sorted(
+            (row for row in rows if row.factor and row.changed in ("", name)),
+            key=lambda row: row.factor,
+        )
         factors = [row.factor for row in line]
         latency.plot(factors, [1e3 * row.latency_s for row in line], marker="o", label=name)
         misses.plot(factors, [100 * (1 - row.in_time) for row in line], marker="o")
     if not latency.lines:
         return None
     latency.set(ylabel="latency, ms")
-    misses.set(xlabel="limit, as a multiple of the given one", ylabel="missed, %", xscale="log", ylim=(0, None))
+    misses.set(
+        xlabel="limit, as a multiple of the given one",
+        ylabel="missed, %",
+        xscale="log",
+        ylim=(0, None),
+    )
     label_log_axis(misses.xaxis)
     add_legend_below(figure, *latency.get_legend_handles_labels())
     return figure

@@ -28,15 +28,26 @@ from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
-from drlctl.experiments.studies.policies.tables import make_gap_grid, make_job_grid, make_policies_grid
+from drlctl.experiments.studies.policies.tables import (
+    make_gap_grid,
+    make_job_grid,
+    make_policies_grid,
+)
 from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
 
-JOB_LEGEND = "objective of an episode: the fall of the job's loss times its weight, minus the cost of the requests"
+JOB_LEGEND = (
+    "objective of an episode: the fall of the job's loss times its weight, minus the cost of the"
+    " requests"
+)
 
 
 def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Report:
-    """The report of a run.  Raises InvalidInput for corrupt files, and MissingExtra for `with_plots` without matplotlib."""
-    # The demo compares in the simulator, and then runs a scripted episode on live nodes.  That "live check" has its own run folder.
+    """The report of a run.
+
+    Raises InvalidInput for corrupt files, and MissingExtra for `with_plots` without matplotlib.
+    """
+    # The demo compares in the simulator, and then runs a scripted episode on live nodes. That "live
+    # check" has its own run folder.
     check = RunFolder(folder.live)
     live = load_summary(check.summary) if check.summary.exists() else None
     path = folder.records if live is None else check.records
@@ -47,9 +58,11 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
 
         plots = make_run_plots(folder, summary, live, records)
     report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
-    if not summary.nodes:  # only the evaluation of a running site has these sentences about its nodes
+    # Only the evaluation of a running site has these sentences about its nodes.
+    if not summary.nodes:
         return report
-    # A site's report has the policy's gains after its plots.  It also shows the comparison in the simulator that was fitted to the site.
+    # A site's report has the policy's gains after its plots. It also shows the comparison in the
+    # simulator that was fitted to the site.
     gains = describe_gains(summary)
     blocks: list[Block] = []
     if (path := RunFolder(folder.profiled).summary).exists():
@@ -62,31 +75,70 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
             *report_goals(profiled.goals),
         ]
     opening, *results, files = report.sections
-    return Report(report.title, [opening, Section("", [Text(gains, "list")]), *results, Section("On the recorded traffic", blocks), files])
+    return Report(
+        report.title,
+        [
+            opening,
+            Section("", [Text(gains, "list")]),
+            *results,
+            Section("On the recorded traffic", blocks),
+            files,
+        ],
+    )
 
 
 def make_policies_report(
-    summary: Summary, scenario: Scenario, records: Sequence[Record] = (), plots: Sequence[Plot] = (), live: Summary | None = None
+    summary: Summary,
+    scenario: Scenario,
+    records: Sequence[Record] = (),
+    plots: Sequence[Plot] = (),
+    live: Summary | None = None,
 ) -> Report:
-    """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
-    sheets = [Sheet("policies", [{"policy": name, **make_row(policy)} for name, policy in summary.policies.items()])]
+    """The report of a summary. `live`: the demo's live check of a simulated comparison."""
+    sheets = [
+        Sheet(
+            "policies",
+            [{"policy": name, **make_row(policy)} for name, policy in summary.policies.items()],
+        )
+    ]
     meaning = f"difference: cost of the policy in the row compared with that of {summary.reference}"
-    setting = [summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links."]
+    setting = [
+        summary.description,
+        f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links.",
+    ]
     jobs = make_job_grid(live or summary)
     gap = (live or summary).sim_to_live
     sections = [
-        Section("", [Text([write_headline(summary)], "headline"), Text(setting, "soft"), *plots], only="page"),
+        Section(
+            "",
+            [Text([write_headline(summary)], "headline"), Text(setting, "soft"), *plots],
+            only="page",
+        ),
         Section("", _make_overview(summary, scenario, live), only="page"),
         Section("", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
-        Section("All policies", [make_policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
+        Section(
+            "All policies",
+            [make_policies_grid(summary), Text([meaning] if summary.reference else [], "soft")],
+        ),
         Section("", _make_legend(summary), only="page"),
-        Section("The training job beside the requests", [jobs, Text([JOB_LEGEND], "soft")] if jobs else []),
+        Section(
+            "The training job beside the requests",
+            [jobs, Text([JOB_LEGEND], "soft")] if jobs else [],
+        ),
         Section("", [Text(_list_findings(summary))], only="terminal"),
         Section("Simulator against live system", _describe_gap(gap) if gap else [], only="page"),
-        Section("The live check", [make_policies_grid(live, name="live")] if live else [], only="page"),
         Section(
-            "Files of this run", [*_describe_files(summary, live), *sheets, *([Sheet("requests", records)] if records else [])], only="page"
+            "The live check", [make_policies_grid(live, name="live")] if live else [], only="page"
+        ),
+        Section(
+            "Files of this run",
+            [
+                *_describe_files(summary, live),
+                *sheets,
+                *([Sheet("requests", records)] if records else []),
+            ],
+            only="page",
         ),
     ]
     return Report(f"Offloading policies on {summary.scenario}", sections)
@@ -98,7 +150,10 @@ def _describe_episodes(summary: Summary) -> str:
     else:
         where = "live"
     fleet = f" from {summary.num_devices} devices" if summary.num_devices > 1 else ""
-    return f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode} requests{fleet}, {where}"
+    return (
+        f"{summary.scenario}: {len(summary.seeds)} episodes of {summary.requests_per_episode}"
+        f" requests{fleet}, {where}"
+    )
 
 
 def _list_conditions(summary: Summary) -> list[str]:
@@ -126,35 +181,59 @@ def _list_findings(summary: Summary) -> list[str]:
 
 def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
     caveats = list_caveats(summary)
-    blocks: list[Block] = [Text([f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."])]
+    blocks: list[Block] = [
+        Text(
+            [f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."]
+        )
+    ]
     if live is not None:
         blocks += make_verdict_blocks(summary, live)
         caveats += [
-            f"live check: {line}" for line in (*describe_steal_time(live), *describe_fallbacks(live), *describe_lost_episodes(live))
+            f"live check: {line}"
+            for line in (
+                *describe_steal_time(live),
+                *describe_fallbacks(live),
+                *describe_lost_episodes(live),
+            )
         ]
     return [*blocks, Text(caveats, "note", "Conditions and limits")]
 
 
 def _make_legend(summary: Summary) -> list[Block]:
     titles = make_policies_grid(summary).header
-    meanings = [(metric.column, metric.meaning) for metric in list_metrics("policies") if metric.meaning and metric.title in titles]
-    return [Text([f"{summary.method}. Underlined: the best value of a column."], "soft"), Facts(meanings)]
+    meanings = [
+        (metric.column, metric.meaning)
+        for metric in list_metrics("policies")
+        if metric.meaning and metric.title in titles
+    ]
+    return [
+        Text([f"{summary.method}. Underlined: the best value of a column."], "soft"),
+        Facts(meanings),
+    ]
 
 
 def _describe_gap(gap: SimToLive) -> list[Block]:
-    lines = [f"{gap.num_compared} requests completed both live and in the event-driven simulator, with the same decisions."]
+    lines = [
+        (
+            f"{gap.num_compared} requests completed both live and in the event-driven simulator,"
+            " with the same decisions."
+        )
+    ]
     if gap.latency_median_abs_pct_error is not None and gap.latency_median_pct_error is not None:
         lines.append(
             f"Their latencies differ by {gap.latency_median_abs_pct_error:.1f}% in the median"
             f" (simulator minus live: {gap.latency_median_pct_error:+.1f}%)."
         )
     if gap.status_agreement is not None:
-        lines.append(f"{gap.status_agreement:.1%} of the replayed requests ended with the same status.")
+        lines.append(
+            f"{gap.status_agreement:.1%} of the replayed requests ended with the same status."
+        )
     if gap.rank_spearman is not None and gap.rank_kendall is not None:
         cheapest = "the same policy is" if gap.same_winner else "another policy is"
         lines.append(
-            f"On the episodes of the live run, {cheapest} cheapest in the simulator. Rank correlation of the policies' costs:"
-            f" Spearman {gap.rank_spearman:.2f}, Kendall {gap.rank_kendall:.2f}."
+            f"On the episodes of the live run, {cheapest} cheapest in the simulator. Rank"
+            f" correlation of the policies' costs: Spearman {gap.rank_spearman:.2f}, Kendall"
+            f" {gap.rank_kendall:.2f}."
         )
     return [Text(lines, "list"), make_gap_grid(gap)]
 
@@ -166,19 +245,42 @@ def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
         ("tables/", "the tables as CSV and LaTeX"),
         ("episodes.csv", "one line per policy, training seed and episode"),
         ("summary.json", "all numbers of this page"),
-        *([("records.jsonl", "one line per request and policy"), ("simulated.jsonl", "the same in the simulator")] if is_live else []),
+        *(
+            [
+                ("records.jsonl", "one line per request and policy"),
+                ("simulated.jsonl", "the same in the simulator"),
+            ]
+            if is_live
+            else []
+        ),
         *([("live/", "the run of the live check, with its records")] if live else []),
         ("scenario.toml", "the scenario with all defaults"),
         ("command", summary.command),
         ("run", f"{summary.run}, {summary.created_at}"),
-        ("seeds", ", ".join(map(str, summary.seeds)) if is_live else f"{summary.seeds[0]} to {summary.seeds[-1]}"),
+        (
+            "seeds",
+            ", ".join(map(str, summary.seeds))
+            if is_live
+            else f"{summary.seeds[0]} to {summary.seeds[-1]}",
+        ),
         ("versions", ", ".join(f"{name} {version}" for name, version in summary.versions.items())),
     ]
     if not is_live:
         return [Facts(facts)]
+
     name, policy = next(iter(summary.policies.items()))
     return [
         Facts(facts),
-        Text([f"This command computes the mean cost of {name}, {policy.cost_mean:.6g}, from the records:"]),
-        Text([f"jq -s 'map(select(.policy == \"{name}\") | .cost) | add / length' records.jsonl"], "code"),
+        Text(
+            [
+                (
+                    f"This command computes the mean cost of {name}, {policy.cost_mean:.6g}, from"
+                    " the records:"
+                )
+            ]
+        ),
+        Text(
+            [f"jq -s 'map(select(.policy == \"{name}\") | .cost) | add / length' records.jsonl"],
+            "code",
+        ),
     ]

@@ -1,7 +1,10 @@
-"""Run policies on hundreds of simulated episodes, without nodes.  `simulate` returns the `Results` of each policy.
+"""Run policies on hundreds of simulated episodes, without nodes.
 
-All policies of a comparison run in the same simulator, because the mean costs in the two simulators can differ by about a percent.
-The compiled simulator is used if it can run all policies.  Otherwise the event-driven one is, which takes a tenth of a second per episode.
+`simulate` returns the `Results` of each policy.
+
+All policies of a comparison run in the same simulator, because the mean costs in the two simulators
+can differ by about a percent. The compiled simulator is used if it can run all policies. Otherwise
+the event-driven one is, which takes a tenth of a second per episode.
 """
 
 from __future__ import annotations
@@ -28,9 +31,21 @@ from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.experiments.results.columns import ChosenAction, Results, join_episodes, join_trainings, name_term_column, tabulate_records
+from drlctl.experiments.results.columns import (
+    ChosenAction,
+    Results,
+    join_episodes,
+    join_trainings,
+    name_term_column,
+    tabulate_records,
+)
 from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
+from drlctl.experiments.running.rollout import (
+    EvaluatedPolicy,
+    WithTau,
+    is_batched,
+    run_on_all_devices,
+)
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
@@ -42,15 +57,22 @@ logger = logging.getLogger(__name__)
 SPLIT = "test"
 """The split with images on which neither the model nor the policy was trained."""
 FIRST_SEED = 700_000
-"""Seed of the first episode.  Training and tuning use other seeds."""
+"""Seed of the first episode. Training and tuning use other seeds."""
 NUM_TOGETHER = 256
 """Episodes that the compiled simulator runs at the same time."""
 MOST_DEVICES_TOGETHER = 16_384
-"""Limit on the total number of devices in the episodes that run at the same time.  It bounds the memory."""
+"""Limit on the total number of devices in the episodes that run at the same time.
+
+It bounds the memory.
+"""
 STEPS_PER_REPORT = 20
-"""Steps of the compiled simulator between two reports of progress.  On a cluster, each report is a message."""
+"""Steps of the compiled simulator between two reports of progress.
+
+On a cluster, each report is a message.
+"""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
-"""The result columns that are copied from the cost quantities of the same name (envs/objective.py)."""
+"""The result columns that are copied from the cost quantities of the same name (envs/objective.py).
+"""
 
 
 class Simulated(NamedTuple):
@@ -61,16 +83,25 @@ class Simulated(NamedTuple):
 
 
 class Clairvoyant:
-    """The clairvoyant bound as a policy for known episodes.  It plans in the compiled simulator, and then runs in either."""
+    """The clairvoyant bound as a policy for known episodes.
+
+    It plans in the compiled simulator, and then runs in either.
+    """
 
     name = CLAIRVOYANT
 
-    def __init__(self, scenario: Scenario, profile: Profile, decisions: tuple[Decision, ...], seeds: range) -> None:
-        """Plan all episodes.  Raises what `find_clairvoyant_actions` raises."""
+    def __init__(
+        self, scenario: Scenario, profile: Profile, decisions: tuple[Decision, ...], seeds: range
+    ) -> None:
+        """Plan all episodes. Raises what `find_clairvoyant_actions` raises."""
         self.decisions = decisions
         self._seeds = seeds
         self._plan = find_clairvoyant_actions(
-            add_queue_factors(scenario, profile, decisions), profile, seeds, decisions=decisions, split=SPLIT
+            add_queue_factors(scenario, profile, decisions),
+            profile,
+            seeds,
+            decisions=decisions,
+            split=SPLIT,
         )
         self.reset(seeds[0])
 
@@ -89,7 +120,9 @@ class Clairvoyant:
 
 
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
-    """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
+    """The compiled simulator if it models the scenario, and each policy decides many requests at
+    once and needs no outcomes.
+    """
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
     if all(map(is_batched, deciders)) and not list_event_driven_features(scenario):
         return "compiled"
@@ -106,30 +139,50 @@ def simulate(
     event_driven: bool = False,
     progress: Progress = ignore_progress,
 ) -> Simulated:
-    """Run all policies in one simulator, on one episode per seed.  `scenario` comes from `adapt_for_evaluation`.
+    """Run all policies in one simulator, on one episode per seed.
 
-    `policies`: name -> the policy for each of its training seeds.  `event_driven`: use that simulator in any case.
-    `fallback` decides when a policy cannot.  Only the event-driven simulator supports that, so all policies are then rerun in it.
+    `scenario` comes from `adapt_for_evaluation`.
+
+    `policies`: name -> the policy for each of its training seeds. `event_driven`: use that
+    simulator in any case. `fallback` decides when a policy cannot. Only the event-driven simulator
+    supports that, so all policies are then rerun in it.
     """
 
-    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy, Progress], Results]) -> Simulated:
+    def run_all(
+        simulator: Simulator, run: Callable[[EvaluatedPolicy, Progress], Results]
+    ) -> Simulated:
         results = {}
         for name, part in divide_progress(progress, policies):
-            results[name] = join_trainings([run(*each) for each in divide_progress(part, policies[name])])
+            results[name] = join_trainings(
+                [run(*each) for each in divide_progress(part, policies[name])]
+            )
             if not profile.has_errors:  # the accuracy would only repeat the SLO attainment
                 del results[name].columns["right"]
         return Simulated(simulator, results)
 
-    if not event_driven and choose_simulator(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
+    if (
+        not event_driven
+        and choose_simulator(scenario, (policy for each in policies.values() for policy in each))
+        == "compiled"
+    ):
         try:
             return run_all("compiled", partial(_run_compiled, scenario, profile, seeds))
         except NoDecision as exc:
-            logger.info("all policies run in the event-driven simulator, because one needs its fallback: %s", exc)
+            logger.info(
+                "all policies run in the event-driven simulator, because one needs its fallback:"
+                " %s",
+                exc,
+            )
     return run_all("event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback))
 
 
 def _run_event_driven(
-    scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy, progress: Progress
+    scenario: Scenario,
+    profile: Profile,
+    seeds: Sequence[int],
+    fallback: Policy,
+    policy: EvaluatedPolicy,
+    progress: Progress,
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources(exit_ends=profile.exit_ends))
@@ -137,36 +190,73 @@ def _run_event_driven(
     results = []
     for seed, part in divide_progress(progress, seeds):
         part(f"event-driven simulator: {policy.name}", 0.0)
-        episode = run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback, rules=rules)
+        episode = run_on_all_devices(
+            system, policy, seed, num_requests=scenario.num_requests, fallback=fallback, rules=rules
+        )
         results.append(tabulate_records(annotator.make_records(episode)))
     return join_episodes(results)
 
 
-def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy, progress: Progress) -> Results:
+def _run_compiled(
+    scenario: Scenario,
+    profile: Profile,
+    seeds: Sequence[int],
+    policy: EvaluatedPolicy,
+    progress: Progress,
+) -> Results:
     size = min(NUM_TOGETHER, math.ceil(MOST_DEVICES_TOGETHER / scenario.topology.num_devices))
     blocks = [seeds[first : first + size] for first in range(0, len(seeds), size)]
-    return join_episodes([_run_together(scenario, profile, block, policy, part) for block, part in divide_progress(progress, blocks)])
+    return join_episodes(
+        [
+            _run_together(scenario, profile, block, policy, part)
+            for block, part in divide_progress(progress, blocks)
+        ]
+    )
 
 
-def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy, progress: Progress) -> Results:
-    """Run one policy on all these episodes at once in the compiled simulator.  A step decides one request of each episode.
+def _run_together(
+    scenario: Scenario,
+    profile: Profile,
+    seeds: Sequence[int],
+    evaluated: EvaluatedPolicy,
+    progress: Progress,
+) -> Results:
+    """Run one policy on all these episodes at once in the compiled simulator.
+
+    A step decides one request of each episode.
 
     The results go straight into columns of the shape [1, episodes, requests], without records.
     """
-    # A training job may run beside the requests.  `tau` says how its local steps per round are set, and `rule` decides them.
-    decider, tau, rule = (evaluated.policy, evaluated.tau, evaluated.rule) if isinstance(evaluated, WithTau) else (evaluated, None, None)
+    # A training job may run beside the requests. `tau` says how its local steps per round are set,
+    # and `rule` decides them.
+    decider, tau, rule = (
+        (evaluated.policy, evaluated.tau, evaluated.rule)
+        if isinstance(evaluated, WithTau)
+        else (evaluated, None, None)
+    )
     policy = cast(BatchPolicy, decider)
     rules = build_owner_rules(scenario, profile, policy.decisions)
-    sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=rules.choices.decisions, pool_size=len(seeds))
+    sim = VectorSim(
+        scenario,
+        profile,
+        len(seeds),
+        split=SPLIT,
+        decisions=rules.choices.decisions,
+        pool_size=len(seeds),
+    )
     job = sim.cost_model.job
     if rule is None and isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
         rule = policy  # it decides the taus too
-    columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
+
+    columns: dict[str, FloatArray] = defaultdict(
+        lambda: np.full((1, len(seeds), sim.num_requests), np.nan)
+    )
     job_cost = np.zeros((1, len(seeds), 1))
     first_actions = {}
     policy.reset(seeds[0])
     if rule is not None:
         rule.reset(seeds[0])
+
     raw = sim.reset(seeds, tau)
     # Request ids count through the requests of device 0, then those of device 1, and so on.
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
@@ -177,17 +267,31 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
         chosen = policy.choose(raw)
         actions = rules.enforce(raw, chosen)
         columns["replaced"][0, np.arange(len(seeds)), sim.request_ids] = actions != chosen
-        tau_rows = job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
+        tau_rows = (
+            job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
+        )
         decision = sim.decisions[actions[0]]
-        if job is not None and tau_rows is not None and raw.job is not None and raw.job[JOB_ROW["tau_due"], 0]:
+        if (
+            job is not None
+            and tau_rows is not None
+            and raw.job is not None
+            and raw.job[JOB_ROW["tau_due"], 0]
+        ):
             decision = replace(decision, tau=job.taus[tau_rows[0]])
-        first_actions[int(sim.request_ids[0])] = ChosenAction(decision, describe_placement(decision, profile.exit_ends))
+
+        first_actions[int(sim.request_ids[0])] = ChosenAction(
+            decision, describe_placement(decision, profile.exit_ends)
+        )
         step = sim.step(actions, tau_rows)
-        # Any number of requests end in a step.  `env` and `request` have the episode and the id of each.
+
+        # Any number of requests end in a step. `env` and `request` have the episode and the id of
+        # each.
         for name, values in _extract_columns(step.ended).items():
             columns[name][0, step.ended.env, step.ended.request] = values
+
         job_cost[0, :, 0] -= step.job_reward / sim.num_requests
         raw = step.raw
+
     if job is not None:  # spread over the requests, as in records
         columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost

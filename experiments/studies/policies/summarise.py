@@ -1,7 +1,8 @@
-"""Compute the summary of a live or simulated comparison.  The same results give the same summary.
+"""Compute the summary of a live or simulated comparison. The same results give the same summary.
 
-An `arm` is the `Results` of one policy: arrays of its requests' costs and other figures.  Live runs also have a `Record` of each request.
-There are two comparisons: each policy with the run's reference policy, and the learned policy with the best heuristic (`HeadToHead`).
+An `arm` is the `Results` of one policy: arrays of its requests' costs and other figures. Live runs
+also have a `Record` of each request. There are two comparisons: each policy with the run's
+reference policy, and the learned policy with the best heuristic (`HeadToHead`).
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ MODELLED = (
     "energy: MODELLED from compute time and radio power (runtime/energy/model.py), not metered",
     "simulated and predicted latencies: MODELLED from the profile",
 )
-METHOD = "95 % intervals over episodes by Student's t with Johnson's correction for skewed costs; differences are paired by (seed, request)"
+METHOD = (
+    "95 % intervals over episodes by Student's t with Johnson's correction for skewed costs;"
+    " differences are paired by (seed, request)"
+)
 
 
 def summarise(
@@ -53,22 +57,29 @@ def summarise(
     gap: SimToLive | None = None,
     failures: Sequence[EpisodeFailure] = (),
 ) -> Summary:
-    """The summary of the `results` of each policy.  `scenario` is the evaluated one.
+    """The summary of the `results` of each policy. `scenario` is the evaluated one.
 
-    `simulator`: the one that gave the results; None if they are live.  `records`: those of live results, for the details of each policy.
+    `simulator`: the one that gave the results; None if they are live. `records`: those of live
+    results, for the details of each policy.
     `gap`: how far the simulator was from the live results.
     Raises InvalidInput without results.
     """
     if not results:
         reasons = "; ".join(sorted({failure.error for failure in failures})) or "no episode was run"
         raise InvalidInput(f"run {info.name} has no records to summarise: {reasons}")
+
     learned = info.learned if info.learned in results else None
     reference = info.reference or learned
     groups = group_by_policy(records)
     policies = {
-        name: _summarise_policy(arm, results.get(reference) if reference and reference != name else None) for name, arm in results.items()
+        name: _summarise_policy(
+            arm, results.get(reference) if reference and reference != name else None
+        )
+        for name, arm in results.items()
     }
-    policies |= {name: _add_details(policies[name], results[name], group) for name, group in groups.items()}
+    policies |= {
+        name: _add_details(policies[name], results[name], group) for name, group in groups.items()
+    }
     policies = dict(sorted(policies.items(), key=lambda item: item[1].cost_mean))
     best = _choose_best_heuristic(policies, learned, info.best_heuristic)
     cheapest = _choose_best_heuristic(policies, learned, None)
@@ -85,7 +96,8 @@ def summarise(
         versions=info.versions,
         system="live" if simulator is None else "simulated",
         simulator=simulator,
-        # `info.nodes` describes the machines of a site, and is empty otherwise.  A site's links are real: its scenario only replays them.
+        # `info.nodes` describes the machines of a site, and is empty otherwise. A site's links are
+        # real: its scenario only replays them.
         emulation=() if info.nodes else tuple(scenario.topology.describe_emulation()),
         nodes=info.nodes,
         modelled=MODELLED,
@@ -96,8 +108,12 @@ def summarise(
         learned=learned,
         reference=reference if reference in results else None,
         policies=policies,
-        comparison=_compare_with_best(learned, best, best == info.best_heuristic, results, groups) if learned and best else None,
-        hindsight=_compare_with_best(learned, cheapest, False, results, groups) if learned and cheapest and cheapest != best else None,
+        comparison=_compare_with_best(learned, best, best == info.best_heuristic, results, groups)
+        if learned and best
+        else None,
+        hindsight=_compare_with_best(learned, cheapest, False, results, groups)
+        if learned and cheapest and cheapest != best
+        else None,
         sim_to_live=gap,
         failures=tuple(failures),
     )
@@ -105,22 +121,32 @@ def summarise(
 
 def split_latency(breakdown: Breakdown) -> dict[str, float]:
     """The parts of a breakdown by name, like `client` and `queue edge`, seconds."""
-    parts = {name: getattr(breakdown, f"{name}_s") for name in ("client", "preprocess", "decision", "postprocess")}
+    parts = {
+        name: getattr(breakdown, f"{name}_s")
+        for name in ("client", "preprocess", "decision", "postprocess")
+    }
     for name in ("reuse", "queue", "compute", "codec", "serialise", "transfer"):
         places = ("uplink", "wan") if name == "transfer" else TIERS
-        parts |= {f"{name} {place}": seconds for place, seconds in zip(places, getattr(breakdown, f"{name}_s"), strict=True)}
+        parts |= {
+            f"{name} {place}": seconds
+            for place, seconds in zip(places, getattr(breakdown, f"{name}_s"), strict=True)
+        }
     return parts
 
 
 def _summarise_policy(arm: Results, reference: Results | None) -> PolicySummary:
-    cost = estimate_mean(arm.split_by_episode("cost"), [arm.average_by_training("cost")], is_cost=True)
+    cost = estimate_mean(
+        arm.split_by_episode("cost"), [arm.average_by_training("cost")], is_cost=True
+    )
     terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
     return PolicySummary(
         **measure(arm, PolicySummary),
         episodes=len(arm.seeds),
         trainings=arm.num_trainings,
         cost_ci95=(cost.low, cost.high),
-        difference=compute_difference(arm, reference) if reference is not None and _can_compare(arm, reference) else None,
+        difference=compute_difference(arm, reference)
+        if reference is not None and _can_compare(arm, reference)
+        else None,
         cost_terms={term: arm.mean(name_term_column(term)) or 0.0 for term in terms},
     )
 
@@ -130,7 +156,10 @@ def _has_job(arm: Results) -> bool:
 
 
 def _can_compare(arm: Results, reference: Results) -> bool:
-    """Whether a difference can have an interval.  A training job has one result per episode, so it needs two common episodes."""
+    """Whether a difference can have an interval.
+
+    A training job has one result per episode, so it needs two common episodes.
+    """
     return not _has_job(arm) or len({*arm.seeds} & {*reference.seeds}) > 1
 
 
@@ -139,15 +168,25 @@ def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record])
     exits = Counter(str(record.exit) for record in records if record.exit is not None)
     return replace(
         policy,
-        memory_bytes={tier: max(record.memory_bytes[index] for record in records) for index, tier in enumerate(TIERS)},
+        memory_bytes={
+            tier: max(record.memory_bytes[index] for record in records)
+            for index, tier in enumerate(TIERS)
+        },
         exits={exit: count / exits.total() for exit, count in sorted(exits.items())},
         seeds=arm.seeds,
         statuses=dict(Counter(record.status for record in records).most_common()),
         decided_by=dict(Counter(record.decided_by for record in records).most_common()),
-        cost_by_seed={str(seed): float(costs.mean()) for seed, costs in zip(arm.seeds, arm.split_by_episode("cost"), strict=True)},
-        latency_parts_s={name: fmean(each[name] for each in parts) for name in parts[0]} if parts else {},
+        cost_by_seed={
+            str(seed): float(costs.mean())
+            for seed, costs in zip(arm.seeds, arm.split_by_episode("cost"), strict=True)
+        },
+        latency_parts_s={name: fmean(each[name] for each in parts) for name in parts[0]}
+        if parts
+        else {},
         decisions=_compute_decision_shares(records),
-        host_steal_max=max((record.host_steal for record in records if record.host_steal is not None), default=None),
+        host_steal_max=max(
+            (record.host_steal for record in records if record.host_steal is not None), default=None
+        ),
         episodes_repeated=len({record.seed for record in records if record.attempts > 1}),
         job=_summarise_jobs(records),
     )
@@ -168,22 +207,37 @@ def _summarise_jobs(records: Sequence[Record]) -> JobSummary | None:
     )
 
 
-def _choose_best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None) -> str | None:
-    """The heuristic that was `chosen` beforehand, or else the cheapest, among those with the most episodes.  `policies` is sorted."""
+def _choose_best_heuristic(
+    policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None
+) -> str | None:
+    """The heuristic that was `chosen` beforehand, or else the cheapest, among those with the most
+    episodes.
+
+    `policies` is sorted.
+    """
     names = select_heuristics(policies, learned)
-    complete = [name for name in names if policies[name].episodes == max(policies[other].episodes for other in names)]
+    complete = [
+        name
+        for name in names
+        if policies[name].episodes == max(policies[other].episodes for other in names)
+    ]
     if chosen in complete:
         return chosen
     return next(iter(complete), None)
 
 
 def _compare_with_best(
-    learned: str, best: str, chosen_before: bool, results: Mapping[str, Results], groups: Mapping[str, Sequence[Record]]
+    learned: str,
+    best: str,
+    chosen_before: bool,
+    results: Mapping[str, Results],
+    groups: Mapping[str, Sequence[Record]],
 ) -> HeadToHead | None:
     arm, reference = pair_arms(results[learned], results[best])
     found = compute_difference(arm, reference)
     if found is None or not _can_compare(arm, reference):
         return None
+
     return HeadToHead(
         policy=learned,
         reference=best,
@@ -194,19 +248,32 @@ def _compare_with_best(
 
 
 def _measure_agreement(left: Sequence[Record], right: Sequence[Record]) -> float:
-    """Share of the common requests with the same decision.  The taus of the training job are ignored."""
-    ours, theirs = ({record.key: record.decision and record.decision.to_candidate() for record in side} for side in (left, right))
+    """Share of the common requests with the same decision.
+
+    The taus of the training job are ignored.
+    """
+    ours, theirs = (
+        {record.key: record.decision and record.decision.to_candidate() for record in side}
+        for side in (left, right)
+    )
     return fmean(ours[key] == theirs[key] for key in ours if key in theirs)
 
 
 def _compute_decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:
     counts = Counter(
-        (record.placement, describe_choice(record.decision, record.placement), record.decision.variant, record.decision.exit)
+        (
+            record.placement,
+            describe_choice(record.decision, record.placement),
+            record.decision.variant,
+            record.decision.exit,
+        )
         for record in records
         if record.decision is not None
     )
     total = counts.total()
     return tuple(
-        DecisionShare(placement=place, choice=sent, variant=variant, exit=exit, fraction=count / total)
+        DecisionShare(
+            placement=place, choice=sent, variant=variant, exit=exit, fraction=count / total
+        )
         for (place, sent, variant, exit), count in counts.most_common()
     )

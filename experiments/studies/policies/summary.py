@@ -19,9 +19,12 @@ from drlctl.runtime.storage.files import read_json
 
 SCHEMA = 3
 CLAIRVOYANT = "clairvoyant"
-"""Name of the bound that knows the future (agents/tuning/clairvoyant.py).  As the reference, it makes the differences regrets."""
+"""Name of the bound that knows the future (agents/tuning/clairvoyant.py).
+
+As the reference, it makes the differences regrets.
+"""
 Simulator = Literal["compiled", "event-driven", "vectorised"]
-"""The kinds of simulator.  `vectorised` occurs only in older runs."""
+"""The kinds of simulator. `vectorised` occurs only in older runs."""
 
 
 class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,7 +40,10 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """The training jobs beside one policy.  The objective of an episode is minus the summed cost of its requests."""
+    """The training jobs beside one policy.
+
+    The objective of an episode is minus the summed cost of its requests.
+    """
 
     loss_drop_mean: float
     """First loss minus last loss of an episode."""
@@ -49,7 +55,10 @@ class JobSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PolicySummary(Figures, frozen=True, kw_only=True):
-    """One policy over all its requests.  The fields with defaults come from records, which only live runs have."""
+    """One policy over all its requests.
+
+    The fields with defaults come from records, which only live runs have.
+    """
 
     episodes: int
     trainings: int
@@ -76,7 +85,10 @@ class PolicySummary(Figures, frozen=True, kw_only=True):
     episodes_repeated: int = 0
     """Episodes that were repeated because of steal time."""
     job: JobSummary | None = None
-    """The training jobs beside the episodes.  Costs include their value, spread over the requests."""
+    """The training jobs beside the episodes.
+
+    Costs include their value, spread over the requests.
+    """
 
 
 class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +97,9 @@ class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     """The learned policy."""
     reference: str
-    """The heuristic with the lowest mean cost in the simulator, on other seeds, or else in this run among those that ran on most seeds."""
+    """The heuristic with the lowest mean cost in the simulator, on other seeds, or else in this run
+    among those that ran on most seeds.
+    """
     chosen_before: bool
     """Whether that heuristic was chosen on other seeds."""
     difference: Difference
@@ -126,7 +140,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     method: str
     learned: str | None
     reference: str | None
-    """The policy against which the differences of the others are taken; None if it has no results."""
+    """The policy against which the differences of the others are taken.
+
+    It is None if it has no results.
+    """
     policies: dict[str, PolicySummary]
     """Policy name -> its results, cheapest first."""
     comparison: HeadToHead | None
@@ -135,20 +152,24 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
     goals: tuple[GoalRow, ...] = ()
-    """The results of the check of goals.  Only a simulated run with goals has them."""
+    """The results of the check of goals. Only a simulated run with goals has them."""
 
     def __repr__(self) -> str:
-        costs = ", ".join(f"{name} {policy.cost_mean:.3f}" for name, policy in self.policies.items())
+        costs = ", ".join(
+            f"{name} {policy.cost_mean:.3f}" for name, policy in self.policies.items()
+        )
         return f"<Summary of {self.scenario}, mean costs: {costs}>"
 
 
 def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
-    """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its variants like `learned, tau 5`."""
+    """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its
+    variants like `learned, tau 5`.
+    """
     return [name for name in names if name.partition(", ")[0] not in (learned, CLAIRVOYANT)]
 
 
 def load_summary(path: Path) -> Summary:
-    """Read summary.json.  Raises InvalidInput if it is missing, corrupt or of another schema."""
+    """Read summary.json. Raises InvalidInput if it is missing, corrupt or of another schema."""
     fix = f"write it again with `drlctl report {path.parent}`"
     summary = read_json(path, Summary, "a summary of `drlctl evaluate` or `drlctl demo`", fix=fix)
     if summary.schema != SCHEMA:
@@ -163,6 +184,11 @@ class _Failures(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_failures(path: Path) -> tuple[EpisodeFailure, ...]:
-    """The failed episodes in a summary.json of any version.  Raises InvalidInput for a file without that field."""
-    fix = "it does not list failed episodes; remove it to summarise the records as if none had failed"
+    """The failed episodes in a summary.json of any version.
+
+    Raises InvalidInput for a file without that field.
+    """
+    fix = (
+        "it does not list failed episodes; remove it to summarise the records as if none had failed"
+    )
     return read_json(path, _Failures, "a summary", fix=fix).failures

@@ -1,4 +1,6 @@
-"""The report of a sweep: simulated comparisons of the same policies, one for each value of a scenario's key."""
+"""The report of a sweep: simulated comparisons of the same policies, one for each value of a
+scenario's key.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 SWEEP_NAME = "sweep.json"
-CAPTION = "Mean cost of a request, with 95 % intervals over episodes and training seeds. Of many policies, only the cheapest are drawn."
+CAPTION = (
+    "Mean cost of a request, with 95 % intervals over episodes and training seeds. Of many"
+    " policies, only the cheapest are drawn."
+)
 
 
 class Sweep(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,17 +36,26 @@ class Sweep(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_sweep(folder: RunFolder) -> tuple[str, dict[str, Summary]]:
-    """The swept key, and the summary for each of its values.  Raises InvalidInput."""
+    """The swept key, and the summary for each of its values. Raises InvalidInput."""
     sweep = read_json(folder.path / SWEEP_NAME, Sweep, "the description of a sweep")
-    return sweep.key, {value: load_summary(RunFolder(folder.path / run).summary) for value, run in sweep.runs.items()}
+    return sweep.key, {
+        value: load_summary(RunFolder(folder.path / run).summary)
+        for value, run in sweep.runs.items()
+    }
 
 
 def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
     """One table and one plot of the costs, and all metrics as sweep.csv."""
     first = next(iter(summaries.values()))
     simulators = " or ".join(sorted({str(summary.simulator) for summary in summaries.values()}))
-    setting = f"{first.scenario}: {len(first.seeds)} episodes for each value of {key}, SIMULATED in the {simulators} simulator"
-    legend = f"mean cost of a request, and its difference from {first.reference}; * marks a difference whose 95 % interval excludes 0"
+    setting = (
+        f"{first.scenario}: {len(first.seeds)} episodes for each value of {key}, SIMULATED in the"
+        f" {simulators} simulator"
+    )
+    legend = (
+        f"mean cost of a request, and its difference from {first.reference}; * marks a difference"
+        " whose 95 % interval excludes 0"
+    )
     rows = [
         {key: value, "policy": name, **make_row(policy)}
         for value, summary in summaries.items()
@@ -52,15 +66,31 @@ def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
     grid = Grid(
         name="sweep",
         header=(key, *summaries),
-        rows=tuple((name, *(_make_cell(summary, name) for summary in summaries.values())) for name in names),
+        rows=tuple(
+            (name, *(_make_cell(summary, name) for summary in summaries.values())) for name in names
+        ),
     )
-    plot = Plot(name="sweep", title=f"Cost by {key}", caption=CAPTION, draw=partial(_draw, key, summaries, names))
-    blocks: list[Block] = [Text([setting]), grid, Text([legend], "soft"), plot, Sheet("sweep", rows)]
+    plot = Plot(
+        name="sweep",
+        title=f"Cost by {key}",
+        caption=CAPTION,
+        draw=partial(_draw, key, summaries, names),
+    )
+    blocks: list[Block] = [
+        Text([setting]),
+        grid,
+        Text([legend], "soft"),
+        plot,
+        Sheet("sweep", rows),
+    ]
     return Report(f"Offloading policies on {first.scenario}, by {key}", [Section("", blocks)])
 
 
 def _rank_policies(summaries: Mapping[str, Summary]) -> list[str]:
-    """All policies by their mean rank, the cheapest first.  A privacy limit may leave a policy out for some values."""
+    """All policies by their mean rank, the cheapest first.
+
+    A privacy limit may leave a policy out for some values.
+    """
     ranks: dict[str, list[int]] = {}
     for summary in summaries.values():
         for rank, name in enumerate(summary.policies):

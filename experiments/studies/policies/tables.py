@@ -15,15 +15,22 @@ from drlctl.runtime.messages import ANSWERED
 
 
 def make_policies_grid(summary: Summary, name: str = "policies") -> Grid:
-    """The policies, cheapest first, with the best value of each metric marked.  A column without any value is left out."""
+    """The policies, cheapest first, with the best value of each metric marked.
+
+    A column without any value is left out.
+    """
     cost, *metrics = list_metrics("policies")
     policies = summary.policies.values()
     columns: dict[str, Sequence[str | Cell]] = {
         "policy": [_make_name_cell(summary, policy) for policy in summary.policies],
-        "trained": [f"{policy.trainings} times" if policy.trainings > 1 else "" for policy in policies],
+        "trained": [
+            f"{policy.trainings} times" if policy.trainings > 1 else "" for policy in policies
+        ],
         cost.title: _make_cells(cost, summary),
         "difference": [policy.difference.text if policy.difference else "" for policy in policies],
-        "95 % interval": [policy.difference.interval if policy.difference else "" for policy in policies],
+        "95 % interval": [
+            policy.difference.interval if policy.difference else "" for policy in policies
+        ],
         **{metric.title: _make_cells(metric, summary) for metric in metrics},
         "95 % interval of the cost": [_format_cost_interval(policy) for policy in policies],
     }
@@ -35,7 +42,10 @@ def make_scenarios_grid(summaries: Sequence[Summary]) -> Grid:
     names = dict.fromkeys(name for summary in summaries for name in summary.policies)
     return Grid(
         header=("difference", *(summary.scenario for summary in summaries)),
-        rows=tuple((name, *(_format_difference(summary.policies.get(name)) for summary in summaries)) for name in names),
+        rows=tuple(
+            (name, *(_format_difference(summary.policies.get(name)) for summary in summaries))
+            for name in names
+        ),
         name="scenarios",
     )
 
@@ -45,22 +55,29 @@ def make_job_grid(summary: Summary) -> Grid | None:
     jobs = {name: policy.job for name, policy in summary.policies.items() if policy.job is not None}
     if not jobs:
         return None
+
     policies = [summary.policies[name] for name in jobs]
     columns = {
         "policy": list(jobs),
-        "objective": [f"{-policy.cost_mean * summary.requests_per_episode:.2f}" for policy in policies],
+        "objective": [
+            f"{-policy.cost_mean * summary.requests_per_episode:.2f}" for policy in policies
+        ],
         "loss fall": [f"{job.loss_drop_mean:.3f}" for job in jobs.values()],
         "last loss": [f"{job.final_loss_mean:.3f}" for job in jobs.values()],
         "rounds": [f"{job.rounds_mean:.1f}" for job in jobs.values()],
         "local steps per round": [f"{job.steps_per_round:.1f}" for job in jobs.values()],
-        "cost of a request": [COST.write(policy.cost_mean - policy.cost_terms[TRAINING_TERM]) for policy in policies],
+        "cost of a request": [
+            COST.write(policy.cost_mean - policy.cost_terms[TRAINING_TERM]) for policy in policies
+        ],
     }
     return _make_grid(columns, summary.learned)
 
 
 def make_gap_grid(gap: SimToLive) -> Grid:
     """For each policy its cost, live and simulated, and the error of replayed latencies."""
-    names = sorted(gap.latency_median_abs_pct_error_by_policy, key=lambda name: gap.cost_live.get(name, 0.0))
+    names = sorted(
+        gap.latency_median_abs_pct_error_by_policy, key=lambda name: gap.cost_live.get(name, 0.0)
+    )
 
     def format_column(values: Mapping[str, float | None], form: str) -> list[str]:
         return ["" if values.get(name) is None else form.format(values[name]) for name in names]
@@ -70,33 +87,55 @@ def make_gap_grid(gap: SimToLive) -> Grid:
         "cost live": format_column(gap.cost_live, "{:.3f}"),
         "cost simulated": format_column(gap.cost_simulated, "{:.3f}"),
         "error of the cost": format_column(gap.cost_pct_error_by_policy, "{:+.1f}%"),
-        "latency, median error of the replay": format_column(gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"),
+        "latency, median error of the replay": format_column(
+            gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"
+        ),
     }
     return _make_grid(columns, None)
 
 
-def _make_grid(columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = "") -> Grid:
+def _make_grid(
+    columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = ""
+) -> Grid:
     """A table of the columns that are not empty."""
     shown = {title: cells for title, cells in columns.items() if any(map(str, cells))}
     policies = [str(cell) for cell in columns["policy"]]
     emphasised = policies.index(learned) if learned in policies else None
-    return Grid(header=tuple(shown), rows=tuple(zip(*shown.values(), strict=True)), emphasised=emphasised, name=name)
+    return Grid(
+        header=tuple(shown),
+        rows=tuple(zip(*shown.values(), strict=True)),
+        emphasised=emphasised,
+        name=name,
+    )
 
 
 def _make_name_cell(summary: Summary, name: str) -> Cell:
     colour = choose_policy_colour(name, summary.policies, summary.learned)
-    return Cell(name, colour="var(--ink)" if colour == INK else colour)  # the ink of the page is light in dark mode
+    # The ink of the page is light in dark mode.
+    return Cell(name, colour="var(--ink)" if colour == INK else colour)
 
 
 def _make_cells(metric: Metric, summary: Summary) -> list[Cell]:
-    """The cells of a metric's column.  Those that show the best value are marked, unless all show the same."""
+    """The cells of a metric's column.
+
+    Those that show the best value are marked, unless all show the same.
+    """
     policies = summary.policies.values()
-    # Value -> its text.  Texts are compared, so that all values that round to the best one are marked.
-    known = {value: metric.format_cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
+    # Value -> its text. Texts are compared, so that all values that round to the best one are
+    # marked.
+    known = {
+        value: metric.format_cell(policy)
+        for policy in policies
+        if (value := getattr(policy, metric.key)) is not None
+    }
     has_best = metric.better != "neither" and len(set(known.values())) > 1
     best = known[min(known) if metric.better == "less" else max(known)] if has_best else None
     return [
-        Cell(metric.format_cell(policy), _format_reasons(policy) if metric.key == "failed" else "", metric.format_cell(policy) == best)
+        Cell(
+            metric.format_cell(policy),
+            _format_reasons(policy) if metric.key == "failed" else "",
+            metric.format_cell(policy) == best,
+        )
         for policy in policies
     ]
 

@@ -1,4 +1,7 @@
-"""The requests that a report plots.  A simulated run keeps no records, so it stores these as traces.json."""
+"""The requests that a report plots.
+
+A simulated run keeps no records, so it stores these as traces.json.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ class PolicyTrace(msgspec.Struct, frozen=True):
     requests: list[TracedRequest]
     """The first device's requests in the episode of `seed`."""
     quantiles_s: list[float]
-    """Evenly spaced latency quantiles of the on-time requests in all episodes; empty if there are none."""
+    """Evenly spaced latency quantiles of the on-time requests in all episodes.
+
+    It is empty if there are none.
+    """
 
 
 def collect_traces(results: Mapping[str, Results]) -> dict[str, PolicyTrace]:
@@ -39,10 +45,17 @@ def collect_traces(results: Mapping[str, Results]) -> dict[str, PolicyTrace]:
 def _trace(arm: Results) -> PolicyTrace:
     first = {name: values[0, 0].tolist() for name, values in arm.columns.items()}
     requests = [
-        TracedRequest(first["arrival_s"][index], first["latency_s"][index], bool(first["miss"][index]), arm.first_actions.get(index))
+        TracedRequest(
+            first["arrival_s"][index],
+            first["latency_s"][index],
+            bool(first["miss"][index]),
+            arm.first_actions.get(index),
+        )
         for index, device in enumerate(first["device"])
         if device == 0
     ]
     on_time_s = arm.columns["latency_s"][arm.columns["miss"] == 0]
-    quantiles_s = np.quantile(on_time_s, np.linspace(0, 1, NUM_QUANTILES)).tolist() if len(on_time_s) else []
+    quantiles_s = (
+        np.quantile(on_time_s, np.linspace(0, 1, NUM_QUANTILES)).tolist() if len(on_time_s) else []
+    )
     return PolicyTrace(arm.seeds[0], requests, quantiles_s)

@@ -13,15 +13,25 @@ COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
 def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
     """A table of the simulated comparison, one of the live run, and the conditions of both."""
     lines = describe_labels(summary)
-    if any(policy.cost_mean < 0 for policy in (*summary.policies.values(), *live.policies.values())):
+    if any(
+        policy.cost_mean < 0 for policy in (*summary.policies.values(), *live.policies.values())
+    ):
         lines.append("A cost can be negative, because the training job's progress is subtracted.")
-    if live.sim_to_live is not None and (error := live.sim_to_live.cost_pct_error_by_policy.get(str(live.learned))) is not None:
+    if (
+        live.sim_to_live is not None
+        and (error := live.sim_to_live.cost_pct_error_by_policy.get(str(live.learned))) is not None
+    ):
         lines.append(f"The simulator's error in the agent's live cost: {error:+.0f}%.")
     if found := list_disturbances(live):
         lines.append(f"The live run had {', '.join(found)}: see the report.")
+
     emulated = [line.partition(":")[0] for line in summary.emulation if ": EMULATED" in line]
     lines.append(f"Emulated speeds: {', '.join(emulated) or 'none'}. Energy is modelled.")
-    return [_make_grid(f"SIMULATED, {len(summary.seeds)} episodes", summary), _make_grid("LIVE, 1 episode", live), Text(lines)]
+    return [
+        _make_grid(f"SIMULATED, {len(summary.seeds)} episodes", summary),
+        _make_grid("LIVE, 1 episode", live),
+        Text(lines),
+    ]
 
 
 def _make_grid(title: str, summary: Summary) -> Grid:

@@ -1,7 +1,9 @@
-"""The effect of a technique: its metrics off and on, and the paired differences with their intervals.
+"""The effect of a technique: its metrics off and on, and the paired differences with their
+intervals.
 
-A technique, such as a cache or a codec, has two settings: off and on.  The code also calls them arms or trials, and records name them as
-policies.  They run in turns.  A block is one episode of each, with the same seed.  If one of them fails, the block is left out for both.
+A technique, such as a cache or a codec, has two settings: off and on. The code also calls them arms
+or trials, and records name them as policies. They run in turns. A block is one episode of each,
+with the same seed. If one of them fails, the block is left out for both.
 """
 
 from __future__ import annotations
@@ -35,16 +37,22 @@ class TrialFigures(Figures, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
-    """The change from off to on over the same requests, with 95 % intervals.  Values are relative to off unless stated otherwise."""
+    """The change from off to on over the same requests, with 95 % intervals.
+
+    Values are relative to off unless stated otherwise.
+    """
 
     latency: Estimate
     """Geometric mean of on/off over the requests, minus 1."""
     accuracy: Estimate | None
-    """Absolute difference, -1..1.  None if the predictions have no labels."""
+    """Absolute difference, -1..1. None if the predictions have no labels."""
     energy: Estimate | None
-    """Change of the mean.  None if a mean is not above 0."""
+    """Change of the mean. None if a mean is not above 0."""
     link_bytes: float | None
-    """Change of the mean over both links, without an interval.  None if the reference sends nothing."""
+    """Change of the mean over both links, without an interval.
+
+    None if the reference sends nothing.
+    """
 
 
 class Effect(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,7 +69,9 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compute_effects(
-    techniques: Sequence[Technique], records: Sequence[Record], failures: Sequence[EpisodeFailure] = ()
+    techniques: Sequence[Technique],
+    records: Sequence[Record],
+    failures: Sequence[EpisodeFailure] = (),
 ) -> tuple[Effect, ...]:
     """The metrics of every technique off and on over the common requests, and the change.
 
@@ -82,8 +92,11 @@ def compute_change(off: Results, on: Results) -> Change:
         right = compute_difference(on, off, "right")
     else:
         right = None
+
     energy = compute_difference(on, off, "energy_joules")
-    sent_off, sent_on = (arm.get_known("uplink_bytes").sum() + arm.get_known("wan_bytes").sum() for arm in (off, on))
+    sent_off, sent_on = (
+        arm.get_known("uplink_bytes").sum() + arm.get_known("wan_bytes").sum() for arm in (off, on)
+    )
     return Change(
         latency=_estimate_latency_change(off, on),
         accuracy=right.absolute if right is not None else None,
@@ -92,12 +105,17 @@ def compute_change(off: Results, on: Results) -> Change:
     )
 
 
-def _compute_effect(technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]) -> Effect:
+def _compute_effect(
+    technique: Technique, by_name: Mapping[str, Results], failures: Sequence[EpisodeFailure]
+) -> Effect:
     arms = [by_name[name] for name in technique.policy_names if name in by_name]
     lost = tuple(failure for failure in failures if failure.policy in technique.policy_names)
     if len(arms) < 2 or {*arms[0].seeds}.isdisjoint(arms[1].seeds):
         reasons = "; ".join(sorted({failure.error for failure in lost})) or "no episode was run"
-        raise InvalidInput(f"{technique.name} has no block that succeeded both off and on: {reasons}")
+        raise InvalidInput(
+            f"{technique.name} has no block that succeeded both off and on: {reasons}"
+        )
+
     off, on = pair_arms(arms[0], arms[1])
     return Effect(
         technique=technique.name,
@@ -112,4 +130,6 @@ def _compute_effect(technique: Technique, by_name: Mapping[str, Results], failur
 def _estimate_latency_change(off: Results, on: Results) -> Estimate:
     pairs = zip(off.split_by_episode("latency_s"), on.split_by_episode("latency_s"), strict=True)
     found = estimate_mean([np.log(on_s / off_s) for off_s, on_s in pairs])
-    return Estimate(mean=math.expm1(found.mean), low=math.expm1(found.low), high=math.expm1(found.high))
+    return Estimate(
+        mean=math.expm1(found.mean), low=math.expm1(found.low), high=math.expm1(found.high)
+    )

@@ -23,7 +23,9 @@ _PANELS: tuple[tuple[str, bool, Callable[[Effect], Estimate | None]], ...] = (
 
 
 def draw_technique_changes(effects: Sequence[Effect]) -> Figure:
-    """On minus off for each technique, with 95 % intervals where there are some; bars of changes for the worse are hatched."""
+    """On minus off for each technique, with 95 % intervals where there are some; bars of changes
+    for the worse are hatched.
+    """
     figure = Figure(figsize=(COLUMN_INCHES, 0.8 + 0.3 * len(effects)))
     grid = figure.subplots(2, 2, sharey=True)
     for axes, (title, less_is_better, value) in zip(grid.ravel(), _PANELS, strict=True):
@@ -35,18 +37,45 @@ def draw_technique_changes(effects: Sequence[Effect]) -> Figure:
 
 
 def _draw_panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool) -> None:
-    shown = [abs(100 * value) for change in changes if change is not None for value in (change.mean, change.low, change.high)]
+    shown = [
+        abs(100 * value)
+        for change in changes
+        if change is not None
+        for value in (change.mean, change.low, change.high)
+    ]
     widest = min(max([*shown, 1.0]), WIDEST_PERCENT)
     for place, change in enumerate(changes):
         if change is None:
             continue
-        middle, low, high = (float(np.clip(100 * value, -widest, widest)) for value in (change.mean, change.low, change.high))
-        shade, hatch = (palette.SOFT, "") if (middle < 0) == less_is_better else (palette.PAPER, "//////")
-        axes.barh(place, middle, height=0.62, color=shade, hatch=hatch, edgecolor=palette.SOFT, linewidth=0.6)
+        middle, low, high = (
+            float(np.clip(100 * value, -widest, widest))
+            for value in (change.mean, change.low, change.high)
+        )
+        shade, hatch = (
+            (palette.SOFT, "") if (middle < 0) == less_is_better else (palette.PAPER, "//////")
+        )
+        axes.barh(
+            place,
+            middle,
+            height=0.62,
+            color=shade,
+            hatch=hatch,
+            edgecolor=palette.SOFT,
+            linewidth=0.6,
+        )
         if high > low:
             axes.plot([low, high], [place, place], color=palette.INK, linewidth=1)
+
         beside = (max(middle, high, 0.0), place)
-        axes.annotate(f"{100 * change.mean:+.1f}", beside, (2, 0), textcoords="offset points", va="center", fontsize=6)
+        axes.annotate(
+            f"{100 * change.mean:+.1f}",
+            beside,
+            (2, 0),
+            textcoords="offset points",
+            va="center",
+            fontsize=6,
+        )
+
     axes.axvline(0, color=palette.SOFT, linewidth=0.8)
     axes.set_xlim(-1.05 * widest, 1.8 * widest)
     axes.grid(axis="y", visible=False)

@@ -14,13 +14,19 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 CAPTION = (
-    "On minus off for each technique, over the same requests, with 95 % intervals. Grey bars are better, hatched bars are worse."
-    " Very long bars are cut off; the numbers beside them are not. A request without a prediction counts as wrong."
+    "On minus off for each technique, over the same requests, with 95 % intervals. Grey bars are"
+    " better, hatched bars are worse. Very long bars are cut off; the numbers beside them are not."
+    " A request without a prediction counts as wrong."
 )
-LATENCY_CHANGE = ("latency change", "geometric mean of on/off over the same requests, with its 95 % interval")
+LATENCY_CHANGE = (
+    "latency change",
+    "geometric mean of on/off over the same requests, with its 95 % interval",
+)
 
 
-def make_technique_report(effects: Sequence[Effect], scenario: Scenario, *, is_unlabelled: bool = False) -> Report:
+def make_technique_report(
+    effects: Sequence[Effect], scenario: Scenario, *, is_unlabelled: bool = False
+) -> Report:
     """The report of these effects, which were measured on `scenario`."""
 
     def draw() -> Figure:
@@ -29,15 +35,24 @@ def make_technique_report(effects: Sequence[Effect], scenario: Scenario, *, is_u
         return draw_technique_changes(effects)
 
     blocks = f"{len(scenario.evaluation.seeds)} blocks of {scenario.evaluation.num_requests}"
-    info = f"{scenario.model} on {scenario.name}: each technique was off and on for the same live requests, in turns; {blocks}."
+    info = (
+        f"{scenario.model} on {scenario.name}: each technique was off and on for the same live"
+        f" requests, in turns; {blocks}."
+    )
     labels = [UNLABELLED] if is_unlabelled else []
     return Report(
         "Techniques, off and on",
         [
             Section("", [Text([info, *scenario.topology.describe_emulation(), *labels], "soft")]),
-            Section("Changes", [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)]),
+            Section(
+                "Changes",
+                [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)],
+            ),
             Section("Metrics", [make_effect_grid(effects), Sheet("techniques", effects)]),
-            Section("What is switched on", [Facts([(effect.technique, effect.what) for effect in effects])]),
+            Section(
+                "What is switched on",
+                [Facts([(effect.technique, effect.what) for effect in effects])],
+            ),
             Section("Columns", [Facts([LATENCY_CHANGE, *make_metrics_legend("techniques")])]),
             Section("Failed episodes", [Text(describe_failures(effects), "list")]),
         ],
@@ -52,14 +67,32 @@ def make_effect_grid(effects: Sequence[Effect]) -> Grid:
         latency = effect.change.latency
         change = f"{latency.mean:+.0%} ({latency.low:+.0%} to {latency.high:+.0%})"
         for state, text, figures in (("off", "", effect.off), ("on", change, effect.on)):
-            rows.append((f"{effect.technique}: {state}", text, *(metric.format_cell(figures) for metric in metrics), figures.decision))
+            rows.append(
+                (
+                    f"{effect.technique}: {state}",
+                    text,
+                    *(metric.format_cell(figures) for metric in metrics),
+                    figures.decision,
+                )
+            )
+
     header = ("technique", "latency change", *(metric.title for metric in metrics), "decision")
     return Grid(name="techniques", header=header, rows=tuple(rows))
 
 
 def describe_failures(effects: Sequence[Effect]) -> list[str]:
     """One line for each failed episode, and a note on the consequence."""
-    lost = [f"failed: {failure.policy}, seed {failure.seed}: {failure.error}" for effect in effects for failure in effect.lost]
+    lost = [
+        f"failed: {failure.policy}, seed {failure.seed}: {failure.error}"
+        for effect in effects
+        for failure in effect.lost
+    ]
     if lost:
-        return [*lost, "the metrics of these techniques cover only the blocks that succeeded for both settings"]
+        return [
+            *lost,
+            (
+                "the metrics of these techniques cover only the blocks that succeeded for both"
+                " settings"
+            ),
+        ]
     return []

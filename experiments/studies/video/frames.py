@@ -26,24 +26,28 @@ FramesBySize = dict[tuple[int, int], list[np.ndarray]]
 
 
 def encode_frames(source: str, count: int) -> FramesBySize:
-    """Encode the first frames of a video, or the first images of a folder in the order of the numbers in their names.
+    """Encode the first frames of a video, or the first images of a folder in the order of the
+    numbers in their names.
 
-    Raises InvalidDataset for too few frames, for different sizes, and for one that cannot be read; MissingExtra for a video.
+    Raises InvalidDataset for too few frames, for different sizes, and for one that cannot be read;
+    MissingExtra for a video.
     """
     frames: FramesBySize = {}
     sizes = []
     with closing(_read_images(source)) as images:
         for image in islice(images, count):
             sizes.append(image.size)
-            # Two divisors can give a tiny image the same size.  The dict keeps one of them.
+            # Two divisors can give a tiny image the same size. The dict keeps one of them.
             for size, smaller in {each.size: each for each in map(image.reduce, DIVISORS)}.items():
                 file = io.BytesIO()
                 smaller.save(file, "jpeg", quality=JPEG_QUALITY)
                 frames.setdefault(size, []).append(np.frombuffer(file.getvalue(), np.uint8))
+
     if len(sizes) < MIN_FRAMES or len(set(sizes)) > 1:
         raise InvalidDataset(
-            f"expected at least {MIN_FRAMES} frames of one size, got {len(sizes)} frames of {len(set(sizes))} sizes from"
-            f" {hide_password(source)}; give a video, or a folder with the frames of one camera"
+            f"expected at least {MIN_FRAMES} frames of one size, got {len(sizes)} frames of"
+            f" {len(set(sizes))} sizes from {hide_password(source)}; give a video, or a folder with"
+            " the frames of one camera"
         )
     return frames
 

@@ -1,8 +1,9 @@
 """The results of the video study, and their report.
 
-A setting is a model, a resolution, and an interval between the frames that are analysed.  The golden setting analyses every frame with
-the first model in full resolution, and its objects count as the truth.  The target is the least F1 score against those.
-A strategy keeps one setting, or chooses anew from time to time (strategies.py).
+A setting is a model, a resolution, and an interval between the frames that are analysed. The golden
+setting analyses every frame with the first model in full resolution, and its objects count as the
+truth. The target is the least F1 score against those. A strategy keeps one setting, or chooses anew
+from time to time (strategies.py).
 """
 
 from __future__ import annotations
@@ -25,18 +26,31 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
     ranking: tuple[StrategyRow, ...] = ()
     """Every setting on the first half of the frames, the best first."""
     rows: tuple[StrategyRow, ...]
-    """The strategies on the second half.  The first is the golden setting, and the second the best of the ranking."""
+    """The strategies on the second half.
+
+    The first is the golden setting, and the second the best of the ranking.
+    """
 
 
 def make_video_report(run: VideoRun) -> Report:
     """The advice, the conditions, and the tables of settings and strategies."""
     golden, fixed, *_ = run.rows
     if fixed.settings == golden.settings:
-        advice = "No cheaper setting reaches the target. Keep every frame in full resolution, or lower --target."
+        advice = (
+            "No cheaper setting reaches the target. Keep every frame in full resolution, or lower"
+            " --target."
+        )
     elif fixed.holds:
-        advice = f"Use {fixed.settings[0]} frames. It also reaches the target on the frames that did not choose it."
+        advice = (
+            f"Use {fixed.settings[0]} frames. It also reaches the target on the frames that did not"
+            " choose it."
+        )
     else:
-        advice = f"{fixed.settings[0]} MISSES the target on the frames that did not choose it. Raise --target, or give more frames."
+        advice = (
+            f"{fixed.settings[0]} MISSES the target on the frames that did not choose it. Raise"
+            " --target, or give more frames."
+        )
+
     sections = [
         Section("", [Text([advice], "headline")]),
         Section("Conditions", [Text([*run.conditions, *run.emulation], "list")]),
@@ -60,4 +74,7 @@ def _make_table(title: str, name: str, rows: Sequence[StrategyRow]) -> Section:
         )
         for row in rows
     )
-    return Section(name.capitalize(), [Grid(name=name, header=header, rows=cells, prose="size, frames"), Sheet(name, rows)])
+    return Section(
+        name.capitalize(),
+        [Grid(name=name, header=header, rows=cells, prose="size, frames"), Sheet(name, rows)],
+    )

@@ -1,8 +1,11 @@
-"""Accuracy and cost of a camera's settings and strategies, computed from recorded predictions.  No request is sent here.
+"""Accuracy and cost of a camera's settings and strategies, computed from recorded predictions.
 
-A view is a model at a resolution, and run.py records its prediction to every frame.  A setting analyses every n-th frame in one view.
-The golden setting analyses every frame in the first view, and its objects count as the truth.
-A strategy either keeps one setting (`score_fixed`), or chooses anew in each window of frames (`score_retuned`).
+No request is sent here.
+
+A view is a model at a resolution, and run.py records its prediction to every frame. A setting
+analyses every n-th frame in one view. The golden setting analyses every frame in the first view,
+and its objects count as the truth. A strategy either keeps one setting (`score_fixed`), or chooses
+anew in each window of frames (`score_retuned`).
 """
 
 from __future__ import annotations
@@ -17,9 +20,9 @@ from drlctl.runtime.inference.boxes import match_objects
 
 CostName = Literal["energy", "bytes", "compute"]
 INTERVALS = (1, 2, 3, 5, 10)
-"""The frame intervals to compare.  A setting with interval n analyses every n-th frame."""
+"""The frame intervals to compare. A setting with interval n analyses every n-th frame."""
 WINDOW_FRAMES = 100
-"""Length of a window in frames.  Retuning chooses one setting per window."""
+"""Length of a window in frames. Retuning chooses one setting per window."""
 TRIAL_FRAMES = 10
 """Number of frames at the start of each window on which retuning tries its candidates."""
 NUM_CANDIDATES = 3
@@ -44,7 +47,9 @@ class Analysis(NamedTuple):
 
 
 class CameraSetting(NamedTuple):
-    """A view, which names a model and a resolution, and the distance between two frames that are analysed."""
+    """A view, which names a model and a resolution, and the distance between two frames that are
+    analysed.
+    """
 
     view: str
     interval: int = 1
@@ -53,7 +58,10 @@ class CameraSetting(NamedTuple):
         return f"{self.view}, 1 in {self.interval}"
 
     def choose_requests(self, frames: range) -> list[tuple[str, int]]:
-        """For each frame, the view and the frame whose prediction counts.  A skipped frame repeats the last prediction."""
+        """For each frame, the view and the frame whose prediction counts.
+
+        A skipped frame repeats the last prediction.
+        """
         return [(self.view, frame - index % self.interval) for index, frame in enumerate(frames)]
 
 
@@ -71,21 +79,35 @@ class StrategyRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CameraTuner:
-    """Compares settings.  `predictions` has the analysis of every frame for each view, the golden one first.  `target` is the least F1."""
+    """Compares settings.
 
-    def __init__(self, predictions: Mapping[str, Sequence[Analysis]], target: float, cost: CostName) -> None:
+    `predictions` has the analysis of every frame for each view, the golden one first. `target` is
+    the least F1.
+    """
+
+    def __init__(
+        self, predictions: Mapping[str, Sequence[Analysis]], target: float, cost: CostName
+    ) -> None:
         self._answers = predictions
         self._target = target
         self._cost = cost
-        self.settings = [CameraSetting(view, interval) for view in predictions for interval in INTERVALS]
+        self.settings = [
+            CameraSetting(view, interval) for view in predictions for interval in INTERVALS
+        ]
         self.golden = self.settings[0]
 
     def rank(self, settings: Sequence[CameraSetting], frames: range) -> list[CameraSetting]:
-        """Sort settings: those that reach the target on these frames by rising cost, then the others by falling accuracy."""
+        """Sort settings: those that reach the target on these frames by rising cost, then the
+        others by falling accuracy.
+        """
 
         def compute_key(setting: CameraSetting) -> tuple[float, ...]:
             row = self.score_fixed("", setting, frames)
-            costs = {"energy": row.cost.energy_joules, "bytes": row.cost.uplink_bytes, "compute": row.cost.compute_s}
+            costs = {
+                "energy": row.cost.energy_joules,
+                "bytes": row.cost.uplink_bytes,
+                "compute": row.cost.compute_s,
+            }
             shortfall = max(0.0, self._target - row.accuracy)
             return shortfall, costs[self._cost], row.cost.compute_s
 
@@ -96,7 +118,9 @@ class CameraTuner:
         return self._score(name, [setting], frames, setting.choose_requests(frames))
 
     def score_retuned(self, candidates: Sequence[CameraSetting], frames: range) -> StrategyRow:
-        """Try the candidates beside the golden setting at the start of each window, and use the best one for its rest."""
+        """Try the candidates beside the golden setting at the start of each window, and use the
+        best one for its rest.
+        """
         chosen = []
         shown = []
         tried = []
@@ -107,7 +131,9 @@ class CameraTuner:
                 tried += candidate.choose_requests(trial)
             best = self.rank([self.golden, *candidates], trial)[0]
             chosen.append(best)
-            shown += self.golden.choose_requests(trial) + best.choose_requests(window[TRIAL_FRAMES:])
+            shown += self.golden.choose_requests(trial) + best.choose_requests(
+                window[TRIAL_FRAMES:]
+            )
         return self._score("retuned", chosen, frames, shown, tried)
 
     def _score(
@@ -118,7 +144,10 @@ class CameraTuner:
         shown: Sequence[tuple[str, int]],
         tried: Sequence[tuple[str, int]] = (),
     ) -> StrategyRow:
-        """`shown` has the request whose prediction counts for each frame.  Each request in it or in `tried` is paid once."""
+        """`shown` has the request whose prediction counts for each frame.
+
+        Each request in it or in `tried` is paid once.
+        """
         num_objects = 0
         num_matched = 0
         for frame, (view, analysed) in zip(frames, shown, strict=True):
@@ -126,11 +155,20 @@ class CameraTuner:
             expected = self._answers[self.golden.view][frame].objects
             count = len(found) + len(expected)
             num_objects += count
-            # F1 times the number of objects on both sides is twice the number of matches.  So the sums give the F1 of all frames.
+            # F1 times the number of objects on both sides is twice the number of matches. So the
+            # sums give the F1 of all frames.
             num_matched += round(count * match_objects(found, expected))
+
         accuracy = num_matched / num_objects if num_objects else 1.0
-        costs = [msgspec.structs.astuple(self._answers[view][frame].cost) for view, frame in {*shown, *tried}]
+        costs = [
+            msgspec.structs.astuple(self._answers[view][frame].cost)
+            for view, frame in {*shown, *tried}
+        ]
         mean = np.sum(costs, axis=0) / len(frames)
         return StrategyRow(
-            name=name, settings=tuple(map(str, settings)), accuracy=accuracy, holds=accuracy >= self._target, cost=FrameCost(*mean.tolist())
+            name=name,
+            settings=tuple(map(str, settings)),
+            accuracy=accuracy,
+            holds=accuracy >= self._target,
+            cost=FrameCost(*mean.tolist()),
         )

@@ -1,9 +1,11 @@
-"""The cascades of a device: whether a first response is safe, and the escalation to the full model if it is not.
+"""The cascades of a device: whether a first response is safe, and the escalation to the full model
+if it is not.
 
-The gates start from the calibration of the build, and then follow the comparisons with the full model that escalations and audits give.
+The gates start from the calibration of the build, and then follow the comparisons with the full
+model that escalations and audits give.
 
-If the owner allows a risky response as a degraded one, it is kept, and the client gets it when the full model's would be late.
-Otherwise the request goes on like any exact one.
+If the owner allows a risky response as a degraded one, it is kept, and the client gets it when the
+full model's would be late. Otherwise the request goes on like any exact one.
 """
 
 from __future__ import annotations
@@ -17,15 +19,29 @@ from drlctl.runtime.core.device.request import DeviceRequest, FirstPrediction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.pipeline import Pipeline
 from drlctl.runtime.core.request import Response
-from drlctl.runtime.inference.calibration import Calibration, EscalationRates, FirstStep, compute_margins, read_logits
+from drlctl.runtime.inference.calibration import (
+    Calibration,
+    EscalationRates,
+    FirstStep,
+    compute_margins,
+    read_logits,
+)
 from drlctl.runtime.transport.codecs.payload import unpack
 
 MIN_DELIVERY_S, DELIVERY_SHARE = 0.01, 0.1
-"""A kept response is delivered this long before the deadline, or this share of it. Timers are late, and it must still reach the client."""
+"""A kept response is delivered this long before the deadline, or this share of it.
+
+Timers are late, and it must still reach the client.
+"""
 RATE_STEP, MIN_UPDATE_S = 0.02, 2.0
-"""The policy gets rounded escalation rates, and at most this often, because each change costs it some milliseconds."""
+"""The policy gets rounded escalation rates, and at most this often, because each change costs it
+some milliseconds.
+"""
 MAX_AGE_S = 60.0
-"""After so long without a cascade, the policy assumes the rates of the build again. So it retries a cascade that it has given up."""
+"""After so long without a cascade, the policy assumes the rates of the build again.
+
+So it retries a cascade that it has given up.
+"""
 
 
 @dataclass
@@ -38,7 +54,10 @@ class _Traffic:
 
 
 class CascadeGates:
-    """Judges first responses. The requests of episodes meet the gates of the build, so that episodes do not affect each other."""
+    """Judges first responses.
+
+    The requests of episodes meet the gates of the build, so that episodes do not affect each other.
+    """
 
     def __init__(self, node: NodeMachine) -> None:
         self._node = node
@@ -46,7 +65,9 @@ class CascadeGates:
         """By model version and tenant. Episodes have the tenant None."""
 
     def judge(self, request: DeviceRequest, step: FirstStep, at_s: float) -> bool:
-        """Record the response of a request's first step, and return whether it is safe enough to deliver."""
+        """Record the response of a request's first step, and return whether it is safe enough to
+        deliver.
+        """
         assert request.response is not None
         assert request.prediction is not None
         if request.prediction.prediction is None:  # a batch
@@ -81,14 +102,20 @@ class CascadeGates:
         return traffic.rates
 
     def _make_key(self, request: DeviceRequest) -> tuple[str, str | None]:
-        tenant = None if request.caller.has_episode else self._node.spec.tenancy.choose_lane(request.tenant)
+        tenant = (
+            None
+            if request.caller.has_episode
+            else self._node.spec.tenancy.choose_lane(request.tenant)
+        )
         return request.hosted.version, tenant
 
     def _find_calibration(self, request: DeviceRequest, step: FirstStep) -> Calibration:
         key = self._make_key(request)
         if key not in self._traffic:
             held = {hosted.version for hosted in self._node.models.held.values()}
-            self._traffic = {known: traffic for known, traffic in self._traffic.items() if known[0] in held}
+            self._traffic = {
+                known: traffic for known, traffic in self._traffic.items() if known[0] in held
+            }
             self._traffic[key] = _Traffic()
 
         calibrations = self._traffic[key].calibrations
@@ -101,8 +128,13 @@ class CascadeGates:
 def _update_rates(traffic: _Traffic, target: float, at_s: float) -> None:
     if at_s < traffic.updated_at_s + MIN_UPDATE_S:
         return
-    rates = {step: calibration.find_gate(target).escalation_rate for step, calibration in traffic.calibrations.items()}
-    traffic.rates = tuple((step, RATE_STEP * round(rates[step] / RATE_STEP)) for step in sorted(rates))
+    rates = {
+        step: calibration.find_gate(target).escalation_rate
+        for step, calibration in traffic.calibrations.items()
+    }
+    traffic.rates = tuple(
+        (step, RATE_STEP * round(rates[step] / RATE_STEP)) for step in sorted(rates)
+    )
     traffic.updated_at_s = at_s
 
 
@@ -112,7 +144,9 @@ def find_delivery_at_s(request: DeviceRequest) -> float:
 
 
 def keep_first_response(request: DeviceRequest, pipeline: Pipeline) -> None:
-    """Put a request's response aside, and let the request time out when that response must be delivered."""
+    """Put a request's response aside, and let the request time out when that response must be
+    delivered.
+    """
     request.first_round = copy(request)
     request.expires_at_s = request.due_at_s = find_delivery_at_s(request)
     pipeline.schedule_timeout(request)
@@ -128,7 +162,10 @@ def escalate(request: DeviceRequest) -> None:
 
 
 def restore_first_round(request: DeviceRequest, at_s: float) -> Response | None:
-    """Give a failed request the response that it has kept; None if it has none, or if its own timeout has passed."""
+    """Give a failed request the response that it has kept.
+
+    The result is None if it has none, or if its own timeout has passed.
+    """
     kept = request.first_round
     if kept is None or at_s >= kept.expires_at_s:
         return None

@@ -1,4 +1,6 @@
-"""The decider of a device: it asks a request's policy, checks decisions, and lets the fallback replace missing or invalid ones."""
+"""The decider of a device: it asks a request's policy, checks decisions, and lets the fallback
+replace missing or invalid ones.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +20,18 @@ COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions
 class Decider:
     """Gives requests valid decisions, and notes in them who decided.
 
-    `fallback`: the fallback for the first model of a device without releases. `budget_s`: the longest wait for a client's decision.
+    `fallback`: the fallback for the first model of a device without releases. `budget_s`: the
+    longest wait for a client's decision.
     """
 
-    def __init__(self, node: NodeMachine, limiter: LossLimiter, gates: CascadeGates, fallback: Fallback | None, budget_s: float) -> None:
+    def __init__(
+        self,
+        node: NodeMachine,
+        limiter: LossLimiter,
+        gates: CascadeGates,
+        fallback: Fallback | None,
+        budget_s: float,
+    ) -> None:
         self.fallback = fallback
         self.budget_s = budget_s
         self._node = node
@@ -33,20 +43,27 @@ class Decider:
         policy = request.policy
         if policy is None:
             return self._fall_back(request, "no_policy")
-        policy.keep_to(request.hosted.manifest, request.hosted.allowance, self._gates.read_rates(request))
+
+        policy.keep_to(
+            request.hosted.manifest, request.hosted.allowance, self._gates.read_rates(request)
+        )
         policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         if reason != "policy":
             self._node.counters[COUNTERS.get(reason, reason)] += 1
         if decision is None or not self._is_valid(request, decision):
             return self._fall_back(request, reason if decision is None else "bad_decision")
+
         self._node.counters["fallbacks"] += reason != "policy"
         request.reason = reason
         request.decided_by = "policy" if reason == "policy" else "fallback"
         return decision
 
     def accept(self, request: DeviceRequest, decision: Decision | None) -> Decision:
-        """The decision of an episode's client, or else of the fallback. `decision`: None if it has not come in time."""
+        """The decision of an episode's client, or else of the fallback.
+
+        `decision`: None if it has not come in time.
+        """
         if decision is None:
             self._node.counters["decision_timeouts"] += 1
             return self._fall_back(request, "late_decision")
@@ -64,18 +81,25 @@ class Decider:
         manifest = request.hosted.manifest
         fallback = self.fallback if manifest.model == self._node.models.names[0] else None
         if request.policy is not None:
-            request.policy.keep_to(manifest, request.hosted.allowance, self._gates.read_rates(request))
+            request.policy.keep_to(
+                manifest, request.hosted.allowance, self._gates.read_rates(request)
+            )
             fallback = request.policy.fallback
-        if fallback is not None and self._is_valid(request, decision := fallback(request.observation)):
+        if fallback is not None and self._is_valid(
+            request, decision := fallback(request.observation)
+        ):
             return decision
         return decide_device_only(manifest)
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         try:
-            plan = check_decision(request.hosted, decision, request.max_similarity, self._node.counters)
+            plan = check_decision(
+                request.hosted, decision, request.max_similarity, self._node.counters
+            )
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
+
         if plan.losses and request.hosted.classify(decision) > self._limiter.find_max_loss(request):
             self._node.counters["loss_not_allowed"] += 1
             return False

@@ -1,7 +1,9 @@
-"""Limits the losses of a request: its caller may demand an exact response, and the owner may cap the share of degraded ones.
+"""Limits the losses of a request: its caller may demand an exact response, and the owner may cap
+the share of degraded ones.
 
-The cap is counted over `goals.period_s`. A request with a degraded attempt holds a place under the cap until it ends.
-Whether a request needs a degraded response is part of the action mask (envs/cost/degradation.py).
+The cap is counted over `goals.period_s`. A request with a degraded attempt holds a place under the
+cap until it ends. Whether a request needs a degraded response is part of the action mask
+(envs/cost/degradation.py).
 """
 
 from __future__ import annotations
@@ -29,20 +31,38 @@ class LossLimiter:
             return LossLevel.EXACT
         cap = self._node.limits.goals.max_degraded
         balance = self._ledger.balance
-        if cap == 1 or request in self._holders or balance.degraded.total + len(self._holders) + 1 <= cap * (balance.responses.total + 1):
+        if (
+            cap == 1
+            or request in self._holders
+            or balance.degraded.total + len(self._holders) + 1
+            <= cap * (balance.responses.total + 1)
+        ):
             return LossLevel.DEGRADED
         return LossLevel.NAMED
 
     def reserve(self, request: DeviceRequest, plan: Plan) -> None:
         """Hold a place under the cap, if the plan is degraded."""
-        if plan.losses and request.submit.decision is None and request.hosted.classify(plan.decision) == LossLevel.DEGRADED:
+        if (
+            plan.losses
+            and request.submit.decision is None
+            and request.hosted.classify(plan.decision) == LossLevel.DEGRADED
+        ):
             self._holders.add(request)
 
     def count(self, request: DeviceRequest) -> None:
-        """Count the response of a request that has ended. Audits, and experiments on a site, do not count."""
+        """Count the response of a request that has ended.
+
+        Audits, and experiments on a site, do not count.
+        """
         goals = self._node.limits.goals
-        if goals.degrade and request.response is not None and request.sender and not (request.caller.has_episode and self._node.is_on_site):
+        if (
+            goals.degrade
+            and request.response is not None
+            and request.sender
+            and not (request.caller.has_episode and self._node.is_on_site)
+        ):
             is_degraded = request in self._holders and bool(request.losses)
             accounts.count_response(self._ledger.balance, is_degraded)
-            self._ledger.has_news |= is_degraded and goals.max_degraded < 1  # a power cut must not renew the cap
+            # A power cut must not renew the cap.
+            self._ledger.has_news |= is_degraded and goals.max_degraded < 1
         self._holders.discard(request)

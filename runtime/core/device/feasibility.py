@@ -81,5 +81,8 @@ def _estimate_least_s(
     for telemetry, round_trip_s in machines:
         speed = telemetry.speeds[hosted.version]
         if decision.variant not in speed.absent:
-            latencies_s.append(round_trip_s + reference_s * speed.get_slowdown(decision.variant) * telemetry.time_factor)
+            latencies_s.append(
+                round_trip_s
+                + reference_s * speed.get_slowdown(decision.variant) * telemetry.time_factor
+            )
     return min(latencies_s, default=math.inf)

@@ -1,4 +1,6 @@
-"""The intake of a device: it checks a client's Submit, applies the limits on unfinished requests, and builds the request."""
+"""The intake of a device: it checks a client's Submit, applies the limits on unfinished requests,
+and builds the request.
+"""
 
 from __future__ import annotations
 
@@ -37,34 +39,50 @@ class Assigner(Protocol):
     """Chooses the model version and the policy of each request (runtime/node/features/canary.py)."""
 
     def assign(self, model: str, version: str, *, takes_turns: bool = True) -> Assigned | None:
-        """The model and the policy for the next request; None if the device does not serve this model in this version."""
+        """The model and the policy for the next request.
+
+        The result is None if the device does not serve this model in this version.
+        """
 
     def find_next_model(self, model: str) -> HostedModel | None:
         """The version that the next request for a model should have; None for an unknown model."""
 
 
 class Intake:
-    """Turns a client's Submit into a request. `ledger`: the device's budgets of traffic and energy."""
+    """Turns a client's Submit into a request.
 
-    def __init__(self, node: NodeMachine, assigner: Assigner, max_in_flight: int, ledger: Ledger) -> None:
+    `ledger`: the device's budgets of traffic and energy.
+    """
+
+    def __init__(
+        self, node: NodeMachine, assigner: Assigner, max_in_flight: int, ledger: Ledger
+    ) -> None:
         self._node = node
         self._assigner = assigner
         self._ledger = ledger
         self._max_in_flight = max_in_flight
         tenancy = node.spec.tenancy
         self._shares = tenancy.compute_bounds(max_in_flight)
-        """Lane -> its most requests in flight. Each configured tenant has a lane. If there is only one, all requests use it."""
+        """Lane -> its most requests in flight.
+
+        Each configured tenant has a lane. If there is only one, all requests use it.
+        """
         self._similarities = {tenant.name: tenant.max_similarity for tenant in tenancy.tenants}
 
-    def build(self, request_id: int, submit: Submit, event: Received, caller: KnownClient) -> DeviceRequest:
+    def build(
+        self, request_id: int, submit: Submit, event: Received, caller: KnownClient
+    ) -> DeviceRequest:
         """The request with this local id. Raises InvalidInput."""
-        assigned = self._assigner.assign(submit.model, submit.version, takes_turns=not caller.has_episode)
+        assigned = self._assigner.assign(
+            submit.model, submit.version, takes_turns=not caller.has_episode
+        )
         if assigned is None:
             version = self._node.models.find(submit.model).version
             raise InvalidInput(
-                f"the device has version {version} of {submit.model}, but the client expects {submit.version};"
-                " connect again to use the device's version"
+                f"the device has version {version} of {submit.model}, but the client expects"
+                f" {submit.version}; connect again to use the device's version"
             )
+
         hosted = assigned.hosted
         manifest = hosted.manifest
         payload = event.payload
@@ -72,18 +90,42 @@ class Intake:
         is_file = manifest.is_file(payload.specs)
         if not is_file:
             manifest.check_tensors(variant, 0, payload.specs)
-        if submit.wants_objects and not (manifest.is_detector and (is_file or payload.specs == manifest.inputs)):
-            raise InvalidInput("wants_objects needs a detector, and one image as a file or as pixels; request the tensors instead")
-        if submit.omitted and (submit.wants_objects or not set(submit.omitted) <= set(list_optional_outputs(manifest))):
-            raise InvalidInput(f"a request for tensors may omit only the outputs {list_optional_outputs(manifest)}, got {submit.omitted}")
+        if submit.wants_objects and not (
+            manifest.is_detector and (is_file or payload.specs == manifest.inputs)
+        ):
+            raise InvalidInput(
+                "wants_objects needs a detector, and one image as a file or as pixels; request the"
+                " tensors instead"
+            )
+        if submit.omitted and (
+            submit.wants_objects or not set(submit.omitted) <= set(list_optional_outputs(manifest))
+        ):
+            raise InvalidInput(
+                "a request for tensors may omit only the outputs"
+                f" {list_optional_outputs(manifest)}, got {submit.omitted}"
+            )
         if submit.tenant and self._node.spec.tenancy.choose_lane(submit.tenant) not in self._shares:
-            raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
+            raise InvalidInput(
+                f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}"
+            )
         if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):
-            raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got codec {payload.codec}")
+            raise InvalidInput(
+                f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got"
+                f" codec {payload.codec}"
+            )
         if submit.decision is not None:
-            plan = check_decision(hosted, submit.decision, self.find_max_similarity(submit, with_budget=False), self._node.counters)
+            plan = check_decision(
+                hosted,
+                submit.decision,
+                self.find_max_similarity(submit, with_budget=False),
+                self._node.counters,
+            )
             if submit.exact and plan.losses:
-                raise InvalidInput(f"the request demands an exact response, but its decision uses {plan.losses}; leave out one of them")
+                raise InvalidInput(
+                    f"the request demands an exact response, but its decision uses {plan.losses};"
+                    " leave out one of them"
+                )
+
         hosted.allowance = self._node.limits.allowance
         left_s = submit.deadline_s - submit.waited_s
         return DeviceRequest(
@@ -111,11 +153,16 @@ class Intake:
         )
 
     def find_max_similarity(self, submit: Submit, *, with_budget: bool) -> float:
-        """The strictest privacy limit of device, tenant and request. `with_budget`: nothing may leave while traffic is used up."""
+        """The strictest privacy limit of device, tenant and request.
+
+        `with_budget`: nothing may leave while traffic is used up.
+        """
         if with_budget and self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return 0.0
         of_tenant = self._similarities[self._node.spec.tenancy.choose_lane(submit.tenant)]
-        return min(self._node.limits.find_max_similarity(submit.tenant), submit.max_similarity, of_tenant)
+        return min(
+            self._node.limits.find_max_similarity(submit.tenant), submit.max_similarity, of_tenant
+        )
 
     def find_refusal(self) -> Failed | None:
         """Why the device takes no request now, however few it has; else None."""
@@ -126,14 +173,23 @@ class Intake:
         return None
 
     def find_limit(self, request: DeviceRequest) -> tuple[str, str] | None:
-        """The counter and the message of a limit on unfinished requests that this one would exceed; else None."""
+        """The counter and the message of a limit on unfinished requests that this one would exceed;
+        else None.
+        """
         pipeline = self._node.pipeline
         if len(pipeline.requests) >= self._max_in_flight:
             return "refused_queue_full", f"{self._max_in_flight} requests are in flight"
-        if pipeline.requests and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
+        if (
+            pipeline.requests
+            and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes))
+            is not None
+        ):
             return "refused_memory", no_room
         if len(self._shares) > 1:
             share = self._shares[self._node.spec.tenancy.choose_lane(request.tenant)]
             if pipeline.usage.get_usage(request.tenant).num_requests >= share:
-                return "refused_tenant_full", f"tenant {request.tenant!r} has its share of requests in flight already"
+                return (
+                    "refused_tenant_full",
+                    f"tenant {request.tenant!r} has its share of requests in flight already",
+                )
         return None

@@ -1,4 +1,5 @@
-"""Admission control for the device's own event loop, when requests come faster than it handles them.
+"""Admission control for the device's own event loop, when requests come faster than it handles
+them.
 
 Every request passes the loop several times. Once the loop has a standing queue, all of them are
 late, although the servers may be idle. A shed request needs no decision or transfer, so shedding

@@ -16,7 +16,8 @@ from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_S
 from drlctl.runtime.core.request import Attempt
 
 PAUSE_FACTOR = 50
-"""A miss closes the link for this many transfers, so late work costs at most 2 % of its capacity."""
+"""A miss closes the link for this many transfers, so late work costs at most 2 % of its capacity.
+"""
 LONGEST_PAUSE_S = 3.0
 """The link opens this long after the last miss at the latest."""
 PROTECTED_S = 10.0
@@ -63,6 +64,7 @@ class LateGate:
         """From when late work may be sent that occupies the link for this long."""
         open_at_s = min(self._paused_until_s, self._protected_until_s)
         if link_s > SLACK_SHARE * self._slack_s:
-            # This holds even without timely responses, because such transfers may be what prevents them.
+            # This holds even without timely responses, because such transfers may be what prevents
+            # them.
             return max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
         return open_at_s

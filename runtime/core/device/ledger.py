@@ -1,9 +1,12 @@
-"""The ledger of a device: its accounts and the results of its audits, which outlast releases and restarts.
+"""The ledger of a device: its accounts and the results of its audits, which outlast releases and
+restarts.
 
-An account belongs to a goal. It holds a debt, which grows with each miss, byte or joule, and is paid off at the rate that the goal
-allows. The debt sets the goal's price (runtime/core/accounts.py).
+An account belongs to a goal. It holds a debt, which grows with each miss, byte or joule, and is
+paid off at the rate that the goal allows. The debt sets the goal's price
+(runtime/core/accounts.py).
 
-Only the monotonic clock advances the accounts. A wall clock that jumps ahead looks just like a long power cut, so neither earns any budget.
+Only the monotonic clock advances the accounts. A wall clock that jumps ahead looks just like a long
+power cut, so neither earns any budget.
 """
 
 from __future__ import annotations
@@ -23,7 +26,10 @@ log = logging.getLogger(__name__)
 
 @dataclass
 class Ledger:
-    """The accounts and audit results of a device, as plain data. The state machine changes them, and its process saves them."""
+    """The accounts and audit results of a device, as plain data.
+
+    The state machine changes them, and its process saves them.
+    """
 
     balance: accounts.Accounts = field(default_factory=accounts.Accounts)
     """The accounts of all goals."""
@@ -75,14 +81,22 @@ class Ledger:
     def correct_traffic(self, total_bytes: int) -> None:
         """Replace the estimates by what the sockets have counted since the process began."""
         self.charge_traffic(total_bytes - self._charged_bytes)
-        # Each percent is saved at once, or a device that keeps losing power could spend without end.
-        percents = [100 * each.spent.slots[0] // each.limit for each in (self.balance.traffic, self.balance.energy) if each.limit]
+        # Each percent is saved at once, or a device that keeps losing power could spend without
+        # end.
+        percents = [
+            100 * each.spent.slots[0] // each.limit
+            for each in (self.balance.traffic, self.balance.energy)
+            if each.limit
+        ]
         self.has_news |= percents != self._percents
         self._percents = percents
 
 
 def load_ledger(path: Path) -> Ledger:
-    """Load the ledger of the last run. If both of its copies are missing or damaged, it begins anew."""
+    """Load the ledger of the last run.
+
+    If both of its copies are missing or damaged, it begins anew.
+    """
     try:
         ledger = read_with_spare(path, Ledger, "a ledger", InvalidInput, "") or Ledger()
         if not accounts.is_sound(ledger.balance) or ledger.balance.period_s <= 0:
@@ -94,7 +108,7 @@ def load_ledger(path: Path) -> Ledger:
 
 
 def save_ledger(path: Path, data: dict[str, object]) -> None:
-    """Write the fields of a ledger.  A device that cannot write goes on serving."""
+    """Write the fields of a ledger. A device that cannot write goes on serving."""
     try:
         write_with_spare(path, encode_json(data))
     except OSError as exc:

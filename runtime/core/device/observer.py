@@ -1,4 +1,7 @@
-"""The observer of a device: it builds the observation on which a policy decides. Trends are moving averages over the last requests."""
+"""The observer of a device: it builds the observation on which a policy decides.
+
+Trends are moving averages over the last requests.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,15 @@ class ObservedJob(Protocol):
 class Observer:
     """Describes a device's queue, its routes and its arrivals."""
 
-    def __init__(self, node: NodeMachine, topology: Topology, dispatcher: Dispatcher, routes: Routes, radio: Radio, ledger: Ledger) -> None:
+    def __init__(
+        self,
+        node: NodeMachine,
+        topology: Topology,
+        dispatcher: Dispatcher,
+        routes: Routes,
+        radio: Radio,
+        ledger: Ledger,
+    ) -> None:
         self.job: ObservedJob | None = None
         self.routes = routes
         self._dispatcher = dispatcher
@@ -44,7 +55,10 @@ class Observer:
         self._node = node
         self._radio = radio
         self._own_cores = node.spec.cores if topology.devices else 0
-        """The cores that observations report. Only a scenario with unequal devices needs them; 0 means as in the cost model."""
+        """The cores that observations report.
+
+        Only a scenario with unequal devices needs them; 0 means as in the cost model.
+        """
         self.reset()
 
     def reset(self) -> None:
@@ -55,27 +69,40 @@ class Observer:
         self._arrived_at_s = -math.inf
 
     def count_arrival(self, at_s: float) -> float:
-        """Count a request for the arrival rate. Returns the time since the previous one; infinite for the first."""
+        """Count a request for the arrival rate.
+
+        Returns the time since the previous one; infinite for the first.
+        """
         gap_s = at_s - self._arrived_at_s
-        self._arrivals_per_s = self._arrivals_per_s * math.exp(-gap_s / ARRIVAL_SMOOTHING_S) + 1 / ARRIVAL_SMOOTHING_S
+        self._arrivals_per_s = (
+            self._arrivals_per_s * math.exp(-gap_s / ARRIVAL_SMOOTHING_S) + 1 / ARRIVAL_SMOOTHING_S
+        )
         self._arrived_at_s = at_s
         return gap_s
 
-    def observe(self, request: DeviceRequest, at_s: float, max_loss: LossLevel = LossLevel.DEGRADED) -> tuple[bytes | None, Observation]:
+    def observe(
+        self, request: DeviceRequest, at_s: float, max_loss: LossLevel = LossLevel.DEGRADED
+    ) -> tuple[bytes | None, Observation]:
         """The route that a request takes unless its decision names another, and its observation."""
         node = self._node
         scheduler = node.scheduler
         address, route, routes = self.routes.choose(request, at_s)
         job = self.job.view(at_s) if self.job is not None else None
         uplink = route.uplink
-        if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
+
+        # The bytes of a large update count in full until it is acknowledged.
+        if job is not None and job.outstanding_bytes:
             uplink = replace(uplink, overdue_s=0.0)
+
         num_own = len(scheduler.queued)
         for running in scheduler.running.values():
             num_own += len(running.attempts)
+
         device = NodeView(
-            # The queue judges by the latest computations, and a policy by the reported speed. So the excess is shown as backlog.
-            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s) + scheduler.expect_excess_s(request, at_s),
+            # The queue judges by the latest computations, and a policy by the reported speed. So
+            # the excess is shown as backlog.
+            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s)
+            + scheduler.expect_excess_s(request, at_s),
             num_waiting=len(scheduler.queued),
             num_own=num_own,
             age_s=0.0,
@@ -83,23 +110,37 @@ class Observer:
             cores=self._own_cores,
             batch_gain=scheduler.capacities.find(request.hosted).batch_gain,
         )
+
         # The first request has no gap, so its deadline stands in.
-        gap_s = request.gap_s if self.trends.num_requests and request.gap_s < math.inf else request.submit.deadline_s
+        gap_s = (
+            request.gap_s
+            if self.trends.num_requests and request.gap_s < math.inf
+            else request.submit.deadline_s
+        )
         manifest = request.hosted.manifest
         return address, Observation(
             request_id=request.request_id,
             model=manifest.model,
             at_s=max(0.0, at_s - request.caller.epoch_s),
             deadline_s=max(0.0, request.due_at_s - at_s),
-            num_in_flight=len(node.pipeline.requests) - (request.request_id in node.pipeline.requests),
+            num_in_flight=len(node.pipeline.requests)
+            - (request.request_id in node.pipeline.requests),
             arrival_rate_per_s=self._arrivals_per_s,
             nodes=(device, route.edge, route.cloud),
             links=(uplink, route.wan),
             neighbours_load=route.neighbours_load,
             radio_idle_s=self._radio.measure_idle_s(at_s),
-            trends=advance_trends(self.trends, gap_s, uplink.rate_bytes_per_s, route.edge.backlog_s, route.neighbours_load),
+            trends=advance_trends(
+                self.trends,
+                gap_s,
+                uplink.rate_bytes_per_s,
+                route.edge.backlog_s,
+                route.neighbours_load,
+            ),
             file_bytes=request.input_bytes if request.is_file else 0,
-            tensor_bytes=request.input_bytes if (manifest.images or request.payload.codec == PACKED) and not request.is_file else 0,
+            tensor_bytes=request.input_bytes
+            if (manifest.images or request.payload.codec == PACKED) and not request.is_file
+            else 0,
             response_bytes=node.pipeline.estimator.sizes.estimate_response_bytes(request),
             max_similarity=request.max_similarity,
             job=job,
@@ -112,10 +153,14 @@ class Observer:
             input_scale=request.scale,
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
-            pressure=self._find_pressure(request, address) if node.limits.allowance.has_degradation else 0.0,
+            pressure=self._find_pressure(request, address)
+            if node.limits.allowance.has_degradation
+            else 0.0,
         )
 
     def _find_pressure(self, request: DeviceRequest, route: bytes | None) -> float:
         peer = self._node.peers.find(route)
         servers = peer.connection.servers.values() if peer is not None else ()
-        return max([each.get_capacity(request.hosted.version).pressure for each in servers], default=0.0)
+        return max(
+            [each.get_capacity(request.hosted.version).pressure for each in servers], default=0.0
+        )

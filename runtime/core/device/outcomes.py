@@ -1,6 +1,8 @@
-"""The outcomes of a device's requests: the response, the parts of the latency, the energy, and their totals.
+"""The outcomes of a device's requests: the response, the parts of the latency, the energy, and
+their totals.
 
-A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the reply left.
+A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the
+reply left.
 """
 
 from __future__ import annotations
@@ -53,12 +55,20 @@ ReadPrediction = Callable[[Manifest, str, int, Payload], ExitPrediction | None]
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
 MAX_KINDS = 300
-"""Largest number of kinds of requests that are counted separately. Clients may choose decisions, so without a limit they could fill memory,
-messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
+"""Largest number of kinds of requests that are counted separately.
+
+Clients may choose decisions, so without a limit they could fill memory, messages and the monitoring
+system. Further kinds count as requests of the variant `other`, without a place.
+"""
 
 
-def read_prediction(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> ExitPrediction | None:
-    """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
+def read_prediction(
+    manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()
+) -> ExitPrediction | None:
+    """Read the prediction and the confidence from an exit's output.
+
+    The result is None if the model cannot have computed this output.
+    """
     try:
         tensors = unpack(logits).tensors
     except MalformedMessage:
@@ -69,8 +79,13 @@ def read_prediction(manifest: Manifest, variant: str, exit: int, logits: Payload
     return ExitPrediction(prediction=prediction, confidence=confidence, exit=exit)
 
 
-def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitPrediction | None:
-    """Read the response to a request that wants a detector's objects; None if the exit or the objects are invalid."""
+def read_objects(
+    manifest: Manifest, variant: str, exit: int, objects: Payload
+) -> ExitPrediction | None:
+    """Read the response to a request that wants a detector's objects.
+
+    The result is None if the exit or the objects are invalid.
+    """
     try:
         is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
     except MalformedMessage:
@@ -80,8 +95,13 @@ def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) 
     return None
 
 
-def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> bool:
-    """Whether an exit's output has the right types and shapes. If `read_prediction` refuses such an output, it is not finite."""
+def is_well_formed(
+    manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()
+) -> bool:
+    """Whether an exit's output has the right types and shapes.
+
+    If `read_prediction` refuses such an output, it is not finite.
+    """
     try:
         return has_declared_types(manifest, variant, exit, unpack(logits).tensors, omitted)
     except MalformedMessage:
@@ -89,10 +109,15 @@ def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload,
 
 
 def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> str:
-    """The lossy techniques that produced a response; empty if it is exact. Of the exits, only the one that was taken counts."""
+    """The lossy techniques that produced a response; empty if it is exact.
+
+    Of the exits, only the one that was taken counts.
+    """
     used = {}
     if plan is not None and (plan.losses or response.exit != plan.decision.exit):
-        used = find_techniques(manifest, replace(plan.decision, exit=response.exit, early_exit=False))
+        used = find_techniques(
+            manifest, replace(plan.decision, exit=response.exit, early_exit=False)
+        )
     if response.reused not in ("no", "cache-exact"):
         used[response.reused] = response.reused
     return name_choice(used) if used else ""
@@ -101,10 +126,15 @@ def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> st
 class Outcomes:
     """Accounts for the energy and traffic of requests, builds their outcomes, and counts them."""
 
-    def __init__(self, node: NodeMachine, power: ComputePower, radio: Radio, ledger: Ledger) -> None:
+    def __init__(
+        self, node: NodeMachine, power: ComputePower, radio: Radio, ledger: Ledger
+    ) -> None:
         self.totals = EndedRequests()
         self.heartbeat_joules = 0.0
-        """Radio energy of the heartbeats since the last accepted request. The next one gets it, whatever its decision."""
+        """Radio energy of the heartbeats since the last accepted request.
+
+        The next one gets it, whatever its decision.
+        """
         self._node = node
         self._computing_watts = power.compute_above_idle_joules(1.0)
         self._radio = radio
@@ -118,7 +148,9 @@ class Outcomes:
     def charge_sending(self, attempt: Attempt, send: Send) -> None:
         """Charge the traffic and the radio energy of an attempt's Work."""
         attempt.sending_joules = self._radio.transmit(
-            Transmission(at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s)
+            Transmission(
+                at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s
+            )
         )
         if self._ledger.has_prices:
             self._ledger.charge_traffic(tcp_model.estimate_traffic(send.num_bytes))
@@ -128,7 +160,9 @@ class Outcomes:
         is_ping = isinstance(send.message, Ping)
         if self._ledger.has_prices:
             self._ledger.charge_traffic(
-                tcp_model.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES
+                tcp_model.estimate_traffic(send.num_bytes)
+                if send.num_bytes
+                else is_ping * accounts.HEARTBEAT_BYTES
             )
         if is_ping and self._radio.has_memory:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
@@ -136,24 +170,42 @@ class Outcomes:
             accounts.spend(self._ledger.balance.energy, joules)
 
     def measure_joules(self, request: DeviceRequest) -> float:
-        """The energy of an ended request's inspection and attempts. Call it once. The rows of a batch share its duration."""
+        """The energy of an ended request's inspection and attempts.
+
+        Call it once. The rows of a batch share its duration.
+        """
         joules = 0.0
         if (inspected := request.inspected) is not None:
             joules += self._computing_watts * (inspected.finished_at_s - inspected.started_at_s)
+
         for attempt in request.attempts:
-            joules += attempt.sending_joules + self._computing_watts * (attempt.computed_at_s - attempt.started_at_s) / max(
-                1, attempt.batch
-            )
-            if attempt.returned_bytes and self._radio.power.states:  # without states, receiving is free
-                joules += self._radio.transmit(Transmission(at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"))
+            joules += attempt.sending_joules + self._computing_watts * (
+                attempt.computed_at_s - attempt.started_at_s
+            ) / max(1, attempt.batch)
+            # Without states, receiving is free.
+            if attempt.returned_bytes and self._radio.power.states:
+                joules += self._radio.transmit(
+                    Transmission(
+                        at_s=attempt.answered_at_s,
+                        num_bytes=attempt.returned_bytes,
+                        direction="down",
+                    )
+                )
         return joules
 
     def record_refusal(self, submit: Submit, failed: Failed, next_version: str) -> Outcome:
-        """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it.
+        """Count a refused request and build its outcome.
 
-        `next_version`: the model's version for the client's next request; empty if it stays the same.
+        A request for an outdated version is no failure, because its client repeats it.
+
+        `next_version`: the model's version for the client's next request; empty if it stays the
+        same.
         """
-        self._node.counters["outdated" if next_version and failed.status == "bad_input" else f"failed_{failed.status}"] += 1
+        self._node.counters[
+            "outdated"
+            if next_version and failed.status == "bad_input"
+            else f"failed_{failed.status}"
+        ] += 1
         return Outcome(
             request_id=submit.request_id,
             status=failed.status,
@@ -167,7 +219,9 @@ class Outcomes:
             next_timeout_s=self._node.limits.timeout_s,
         )
 
-    def record_end(self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float) -> Outcome:
+    def record_end(
+        self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float
+    ) -> Outcome:
         """Count an accepted request that has ended, and build its outcome."""
         node = self._node
         submit = request.submit
@@ -177,19 +231,30 @@ class Outcomes:
             status = end.status
         else:
             status = "late" if submit.grace_s and latency_s > submit.deadline_s else "ok"
+
         response = end if isinstance(end, Response) else NO_RESPONSE
         result = request.prediction
         first = request.first
-        last = request.computed or (request.attempts[-1] if request.attempts and not request.is_late and response is NO_RESPONSE else first)
+        last = request.computed or (
+            request.attempts[-1]
+            if request.attempts and not request.is_late and response is NO_RESPONSE
+            else first
+        )
         if first is not None and last is not first:
             request.decided_by = "fallback"
             request.reason = _explain_failover(first)
             node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
+
         joules = self.measure_joules(request)
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
-            accounts.charge_energy(self._ledger.balance, joules, result is not None and response.reused == "no")
-        self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
+            accounts.charge_energy(
+                self._ledger.balance, joules, result is not None and response.reused == "no"
+            )
+
+        self.totals.add(
+            last.plan if last is not None else None, request.decided_by, status, latency_s
+        )
         edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
         peer = node.peers.find(last.route if last is not None else None)
         servers = peer.connection.servers if peer is not None else {}
@@ -210,9 +275,17 @@ class Outcomes:
             correct=_is_right(request, result) if submit.label else None,
             energy_joules=joules + request.heartbeat_joules,
             link_bytes=(sent_bytes, edge.sent_bytes),
-            down_bytes=(sum(map(attrgetter("returned_bytes"), request.attempts)), edge.returned_bytes),
-            leakage=1.0 if sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
-            memory_bytes=(node.memory_bytes, servers.get("edge", NO_SERVER).memory_bytes, servers.get("cloud", NO_SERVER).memory_bytes),
+            down_bytes=(
+                sum(map(attrgetter("returned_bytes"), request.attempts)),
+                edge.returned_bytes,
+            ),
+            # envs/live/system.py replaces it by the profile's measurement.
+            leakage=1.0 if sent_bytes else 0.0,
+            memory_bytes=(
+                node.memory_bytes,
+                servers.get("edge", NO_SERVER).memory_bytes,
+                servers.get("cloud", NO_SERVER).memory_bytes,
+            ),
             losses=request.losses,
             reused=response.reused,
             reused_at=response.reused_at,
@@ -232,21 +305,34 @@ def _explain_failover(first: Attempt) -> Reason:
 
 
 def _is_right(request: DeviceRequest, response: ExitPrediction | None) -> bool | None:
-    """Whether the response is the class of the request's label; None for a response that is no class."""
+    """Whether the response is the class of the request's label.
+
+    The result is None for a response that is no class.
+    """
     if response is None or response.prediction is None:
         return None
     classes = request.hosted.manifest.classes
-    return request.submit.label == (classes[response.prediction] if response.prediction < len(classes) else str(response.prediction))
+    return request.submit.label == (
+        classes[response.prediction]
+        if response.prediction < len(classes)
+        else str(response.prediction)
+    )
 
 
-def _break_down_latency(request: DeviceRequest, last: Attempt | None, edge: Span, cloud: Span, at_s: float) -> Breakdown:
-    """Divide the latency of a request into parts that do not overlap. All time before its last attempt began counts as queueing.
+def _break_down_latency(
+    request: DeviceRequest, last: Attempt | None, edge: Span, cloud: Span, at_s: float
+) -> Breakdown:
+    """Divide the latency of a request into parts that do not overlap.
 
-    Other hosts report only durations. The time on a link is the wait for the reply minus the dwell of the node that replied.
+    All time before its last attempt began counts as queueing.
+
+    Other hosts report only durations. The time on a link is the wait for the reply minus the dwell
+    of the node that replied.
     """
     reuse_s = request.reuse_s
     decided_at_s = min(request.arrived_at_s + reuse_s + request.deciding_s, at_s)
-    # The end of each part. The clock stands still during an event, so the policy's time may reach into the parts after it.
+    # The end of each part. The clock stands still during an event, so the policy's time may reach
+    # into the parts after it.
     began_at_s = computed_at_s = sent_at_s = answered_at_s = at_s
     codec_s = 0.0
     if last is not None:
@@ -255,6 +341,7 @@ def _break_down_latency(request: DeviceRequest, last: Attempt | None, edge: Span
         sent_at_s = max(computed_at_s, last.sent_at_s)
         answered_at_s = max(sent_at_s, last.sent_at_s and (last.answered_at_s or at_s))
         codec_s = min(last.codec_s, computed_at_s - began_at_s)
+
     return Breakdown(
         client_s=request.submit.waited_s,
         decision_s=max(0.0, decided_at_s - request.arrived_at_s - reuse_s),
@@ -282,11 +369,20 @@ class EndedRequests:
         self._latencies = [0] * (len(LATENCY_BOUNDS_S) + 1)
         self._total_s = 0.0
 
-    def add(self, plan: Plan | None, decided_by: DecidedBy, status: Status, latency_s: float) -> None:
+    def add(
+        self, plan: Plan | None, decided_by: DecidedBy, status: Status, latency_s: float
+    ) -> None:
         """Count a request that has ended."""
         if plan is not None:
             decision = plan.decision
-            kind = (decision.model, decision.variant, decision.exit, plan.has_stages, decided_by, status)
+            kind = (
+                decision.model,
+                decision.variant,
+                decision.exit,
+                plan.has_stages,
+                decided_by,
+                status,
+            )
             if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
                 kind = (decision.model, "other", 0, (False, False, False), decided_by, status)
             self._kinds[kind] += 1
@@ -301,12 +397,21 @@ class EndedRequests:
                 model=model,
                 variant=variant,
                 exit=exit,
-                place="+".join(tier for tier, computes in zip(TIERS, computes_on, strict=True) if computes),
+                place="+".join(
+                    tier for tier, computes in zip(TIERS, computes_on, strict=True) if computes
+                ),
                 decided_by=decided_by,
                 status=status,
                 num_requests=number,
             )
-            for (model, variant, exit, computes_on, decided_by, status), number in self._kinds.items()
+            for (
+                model,
+                variant,
+                exit,
+                computes_on,
+                decided_by,
+                status,
+            ), number in self._kinds.items()
         )
 
     def count_latencies(self) -> LatencyCounts:

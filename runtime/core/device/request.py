@@ -18,7 +18,9 @@ from drlctl.runtime.inference.calibration import FirstStep
 from drlctl.runtime.messages import DecidedBy, Decision, Observation, Reason, Submit
 
 Signal = Attempt | Decision | Literal["inspected", "credit", "timer"]
-"""What resumes a request's flow (request_flow.py): an attempt that has ended, a client's decision, or one of the named events."""
+"""What resumes a request's flow (request_flow.py): an attempt that has ended, a client's decision,
+or one of the named events.
+"""
 T = TypeVar("T")
 Flow = Generator[None, Signal, T]
 
@@ -32,15 +34,20 @@ class DeviceRequest(Request, kw_only=True):
     policy: DevicePolicy | None = None
     """The policy of the request's release; None if the release has none for its model."""
     turn: int | None = None
-    """During a canary, the candidate and the release in use take turns. This is the number of the request's turn."""
+    """During a canary, the candidate and the release in use take turns.
+
+    This is the number of the request's turn.
+    """
     gap_s: float = 0.0
     """Time since the arrival of the previous request."""
     lag_s: float | None = None
     """The time for which it has waited for the event loop; None if that was not measured."""
     max_similarity: float = 1.0
-    """Privacy limit: the largest SSIM with which the image may be rebuilt from the data that is sent.
+    """Privacy limit: the largest SSIM with which the image may be rebuilt from the data that is
+    sent.
 
-    It is the strictest of the limits of the device, the tenant and the request, and 0 while the traffic budget is used up.
+    It is the strictest of the limits of the device, the tenant and the request, and 0 while the
+    traffic budget is used up.
     """
     wants_exact: bool = False
     """Whether only exact decisions are allowed."""
@@ -69,18 +76,25 @@ class DeviceRequest(Request, kw_only=True):
     losses: str = ""
     """The lossy techniques that produced the response; empty if it is exact."""
     first_round: DeviceRequest | None = None
-    """While a cascade escalates: a copy of the request with its first response, if the client may get that."""
+    """While a cascade escalates: a copy of the request with its first response, if the client may
+    get that.
+    """
     cascade: Decision | None = None
     """Its decision, if the first step of a cascade has answered with a risk that is low enough."""
     first_prediction: FirstPrediction | None = None
     """In a cascade, once its first step has answered."""
 
     heartbeat_joules: float = 0.0
-    """Energy of the heartbeats since the previous request. The device's accounts were charged with it when they were sent."""
+    """Energy of the heartbeats since the previous request.
+
+    The device's accounts were charged with it when they were sent.
+    """
 
 
 class FirstPrediction(msgspec.Struct, frozen=True):
-    """The class that the first step of a cascade predicts, and the gap between its two largest logits."""
+    """The class that the first step of a cascade predicts, and the gap between its two largest
+    logits.
+    """
 
     step: FirstStep
     prediction: int
@@ -95,14 +109,21 @@ class ExitPrediction(msgspec.Struct, frozen=True, kw_only=True):
     exit: int
 
 
-def check_decision(hosted: HostedModel, decision: Decision, max_similarity: float, counters: Counter[str]) -> Plan:
-    """The plan of a decision. Raises InvalidInput if the model cannot carry it out, or if it sends more than the request allows."""
+def check_decision(
+    hosted: HostedModel, decision: Decision, max_similarity: float, counters: Counter[str]
+) -> Plan:
+    """The plan of a decision.
+
+    Raises InvalidInput if the model cannot carry it out, or if it sends more than the request
+    allows.
+    """
     plan = hosted.plan(decision)
     similarity = hosted.manifest.get_similarity(decision) if max_similarity < 1 else 0.0
     if similarity > max_similarity:
         counters["over_max_similarity"] += 1
         raise InvalidDecision(
-            f"decision {decision.label()} sends data from which the image can be reconstructed with an SSIM of {similarity:.2f};"
-            f" this request allows at most {max_similarity:.2f} (max_similarity): compute more stages on the device"
+            f"decision {decision.label()} sends data from which the image can be reconstructed with"
+            f" an SSIM of {similarity:.2f}; this request allows at most {max_similarity:.2f}"
+            " (max_similarity): compute more stages on the device"
         )
     return plan

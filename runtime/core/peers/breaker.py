@@ -65,11 +65,18 @@ class Breakers:
         if self._breakers:
             for node in nodes:
                 breaker = self._breakers.get(node.tier)
-                if breaker is not None and breaker.is_lost and at_s - node.age_s > breaker.opened_at_s:
+                if (
+                    breaker is not None
+                    and breaker.is_lost
+                    and at_s - node.age_s > breaker.opened_at_s
+                ):
                     del self._breakers[node.tier]
 
     def list_avoided(self, at_s: float) -> list[Tier]:
-        """Tiers that the next request should not use. An open breaker lets one request pass after each pause."""
+        """Tiers that the next request should not use.
+
+        An open breaker lets one request pass after each pause.
+        """
         avoided = self.sick.copy()
         for tier, breaker in self._breakers.items():
             if tier in self.sick:

@@ -7,8 +7,8 @@ link, in either direction. So it also watches what happens to its attempts:
     reserve    If responses come later than expected, an attempt needs more time to count as safe.
                It also does while other requests are shed anyway.
 
-Sources: Kumar et al., Swift, SIGCOMM 2020 (a window that follows a target delay); RFC 6298 (mean and
-deviation). The constants were chosen on the development sites of `benchmarks.serving.sites`.
+Sources: Kumar et al., Swift, SIGCOMM 2020 (a window that follows a target delay); RFC 6298 (mean
+and deviation). The constants were chosen on the development sites of `benchmarks.serving.sites`.
 The compiled simulator compiles this module.
 """
 
@@ -28,23 +28,37 @@ SMOOTHING, ERROR_SMOOTHING = 0.4, 0.125
 BASE_MEMORY = 0.02
 """How fast the shortest time on the link moves towards longer ones, for each lone attempt."""
 EMPTY_SHARE = 0.15
-"""Queues below this share of their target count as empty. The window then doubles in a round trip."""
+"""Queues below this share of their target count as empty.
+
+The window then doubles in a round trip.
+"""
 JITTER_FROM = 4
-"""With fewer other attempts in flight, jitter counts less. It may then be the queues of other devices."""
+"""With fewer other attempts in flight, jitter counts less.
+
+It may then be the queues of other devices.
+"""
 OUTAGE_FACTOR = 3.0
-"""An attempt that takes this many times its budget has met an outage or a stall, and not a queue."""
+"""An attempt that takes this many times its budget has met an outage or a stall, and not a queue.
+"""
 MIN_WINDOW = 0.25
 """Below 1, a device pauses between attempts. One for each device may be too many for their link."""
 LONE_WINDOW = 3
 """The least window of a server's only device, whose link would otherwise idle between attempts."""
 SAFE_DEVIATIONS, MAX_RESERVE_S = 3.0, 0.08
-"""Larger deviations come from changes of the link. A reserve for them would shed more than it saves."""
+"""Larger deviations come from changes of the link.
+
+A reserve for them would shed more than it saves.
+"""
 CLIENT_RESERVE_S = 0.04
-"""The reserve in lasting overload for the time that only the client sees: its own scheduling, and the
-way to the device and back. That took 10 to 30 ms on a busy core. Without the reserve, every request
-would wait until its last moment. Source: Maurer, Fail at scale, ACM Queue 2015 (adaptive LIFO)."""
+"""The reserve in lasting overload for the time that only the client sees: its own scheduling, and
+the way to the device and back. That took 10 to 30 ms on a busy core. Without the reserve, every
+request would wait until its last moment. Source: Maurer, Fail at scale, ACM Queue 2015 (adaptive
+LIFO).
+"""
 MISS_SMOOTHING, OVERLOAD_SHARE = 0.02, 0.05
-"""The weight of a request in the share of misses, and the share from which overload counts as lasting."""
+"""The weight of a request in the share of misses, and the share from which overload counts as
+lasting.
+"""
 STALE_SHARE = 0.2
 """A congested link is not worth a request that has waited for more than this share of its time."""
 
@@ -77,8 +91,16 @@ def forget_congestion(state: Congestion) -> None:
     state.error_s = state.deviation_s = state.miss_share = 0.0
 
 
-def add_link_time(state: Congestion, link_s: float, budget_s: float, jitter_s: float, num_in_flight: int, at_s: float) -> None:
-    """Adjust the window to an attempt that has spent `link_s` of the `budget_s` that it had for the link.
+def add_link_time(
+    state: Congestion,
+    link_s: float,
+    budget_s: float,
+    jitter_s: float,
+    num_in_flight: int,
+    at_s: float,
+) -> None:
+    """Adjust the window to an attempt that has spent `link_s` of the `budget_s` that it had for the
+    link.
 
     `jitter_s` is the extra time that it may need even without a queue.
     """
@@ -136,11 +158,15 @@ def estimate_reserve_s(state: Congestion) -> float:
 
 
 def is_needless_risk(state: Congestion, estimate: Estimate, due_at_s: float) -> bool:
-    """Whether an attempt would be barely on time, on a route that stays busy without it in overload."""
+    """Whether an attempt would be barely on time, on a route that stays busy without it in
+    overload.
+    """
     lacks_reserve = estimate.expected_at_s + CLIENT_RESERVE_S > due_at_s
     return _is_overloaded(state) and lacks_reserve and estimate.surplus_s > 0
 
 
 def is_stale(state: Congestion, left_s: float, deadline_s: float) -> bool:
     """Whether a request should leave a link that others congest to a newer one."""
-    return state.window < math.inf and not state.was_empty and left_s < (1 - STALE_SHARE) * deadline_s
+    return (
+        state.window < math.inf and not state.was_empty and left_s < (1 - STALE_SHARE) * deadline_s
+    )

@@ -1,14 +1,19 @@
-"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to send.
+"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to
+send.
 
     this node sends    the peer answers    this node learns
-    Ping               Pong                the round-trip time, and the telemetry of the peer and of the upstream nodes
+    Ping               Pong                the round-trip time, and the telemetry of the peer and of
+                                           the upstream nodes
     Ping with PROBE    Pong                the rate up, while no other payload measures it
-    Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the response is large
+    Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the
+                                           response is large
 
-Each of these replies has a Receipt, which tells when earlier Work has arrived. That gives the rate up without a message of its own.
+Each of these replies has a Receipt, which tells when earlier Work has arrived. That gives the rate
+up without a message of its own.
 
-The methods call the peer "the node". A transfer is a payload whose acknowledgement has not come yet.
-Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and link_estimate.py.
+The methods call the peer "the node". A transfer is a payload whose acknowledgement has not come
+yet. Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and
+link_estimate.py.
 """
 
 from __future__ import annotations
@@ -43,11 +48,17 @@ PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
 LARGE_PROBE = pack([np.zeros(32 * PROBE_BYTES, dtype=np.uint8)])
 LARGE_PROBE_EVERY_S = 60.0
 RESOLVED_BYTES_PER_S = 3e5
-"""Above this rate, a usual probe takes no longer than a busy device's scheduling delays. A LAN then looks like 1 MB/s."""
+"""Above this rate, a usual probe takes no longer than a busy device's scheduling delays.
+
+A LAN then looks like 1 MB/s.
+"""
 MAX_TRANSFERS = 1024
 """Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
 LONGEST_ROUND_TRIP_S = 30.0
-"""A ping without a reply after this time is lost. Links may take 10 s each way, longer than the timeout of a peer."""
+"""A ping without a reply after this time is lost.
+
+Links may take 10 s each way, longer than the timeout of a peer.
+"""
 
 
 class Connection:
@@ -74,9 +85,12 @@ class Connection:
         self.others_load = 0.0
         """Seconds of work per second that other senders offer to the node, from its last Pong."""
         self.others_shares: tuple[float, ...] = ()
-        """For the node and each one above it, the share of its recent requests that came from other nodes, from the last Pong."""
+        """For the node and each one above it, the share of its recent requests that came from other
+        nodes, from the last Pong.
+        """
         self.num_others = 0
-        """Number of other nodes that have recently sent the node a heartbeat, from the last Pong."""
+        """Number of other nodes that have recently sent the node a heartbeat, from the last Pong.
+        """
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         """The recent requests on a shared link, for its contention."""
         self._bytes_of = bytes_of
@@ -85,7 +99,10 @@ class Connection:
         self._was_lost = False
         self._large_probe_at_s = -math.inf
         self.servers: dict[Tier, NodeTelemetry] = {}
-        """The latest telemetry: that of the node first, then that of its cloud. Receipts update the first."""
+        """The latest telemetry: that of the node first, then that of its cloud.
+
+        Receipts update the first.
+        """
         self.last_telemetry: tuple[NodeTelemetry, ...] = ()
         """The same, unchanged from the last Pong."""
         self.links: tuple[LinkView, ...] = ()
@@ -95,28 +112,43 @@ class Connection:
         self.pong_at_s = self.reported_at_s = 0.0
         """When the last Pong has arrived, and the last Pong or receipt."""
         self._leaving: Literal["no", "yes", "released"] = "no"
-        """Whether the node will stop; "released" once it has been told that it has no more work from this node."""
+        """Whether the node will stop; "released" once it has been told that it has no more work
+        from this node.
+        """
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
         """The payloads without an acknowledgement, by transfer id. A probe has a negative id."""
         self.on_same_link: Sequence[Connection] = ()
-        """A device's connections to other edges over the same uplink. They have its queue and its rate in common."""
+        """A device's connections to other edges over the same uplink.
+
+        They have its queue and its rate in common.
+        """
 
     def list_transfers(self) -> Collection[Transfer]:
         """The payloads on the link, the oldest first."""
         if not self.on_same_link:
             return self._on_the_way.values()
-        return sorted((each for one in (self, *self.on_same_link) for each in one._on_the_way.values()), key=lambda each: each.sent_at_s)
+        return sorted(
+            (each for one in (self, *self.on_same_link) for each in one._on_the_way.values()),
+            key=lambda each: each.sent_at_s,
+        )
 
     def clone_for(self, name: bytes) -> Connection:
-        """A new connection to `name` over the same link. It continues the ping numbers, so that a late Pong matches none of its pings."""
-        connection = Connection(self.heartbeat.period_s, self.heartbeat.timeout_s, name, self._bytes_of, self._sender)
+        """A new connection to `name` over the same link.
+
+        It continues the ping numbers, so that a late Pong matches none of its pings.
+        """
+        connection = Connection(
+            self.heartbeat.period_s, self.heartbeat.timeout_s, name, self._bytes_of, self._sender
+        )
         connection._sequence = self._sequence
         return connection
 
     def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
-        """Make the node usable before the first heartbeat, from a Pong that arrived in another message, such as an Offer."""
+        """Make the node usable before the first heartbeat, from a Pong that arrived in another
+        message, such as an Offer.
+        """
         self._store(pong, at_s)
         link_estimate.on_pong(self.estimate, round_trip_s, was_alone=True)
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
@@ -124,7 +156,9 @@ class Connection:
         self.takes_work = self._leaving == "no"
 
     def restart(self, client: int, *, is_guest: bool) -> None:
-        """Measure the rate again for a client's new episode. Earlier measurements are discarded, unless the client is a guest.
+        """Measure the rate again for a client's new episode.
+
+        Earlier measurements are discarded, unless the client is a guest.
 
         A guest's episode runs beside other clients, and must not reset what they share.
         """
@@ -135,11 +169,22 @@ class Connection:
             self._jobs = contention.RecentJobs(self._jobs.memory_s)
             self._pinged.clear()
             # Forget the probes, which have negative ids.
-            self._on_the_way = {transfer_id: each for transfer_id, each in self._on_the_way.items() if transfer_id >= 0}
+            self._on_the_way = {
+                transfer_id: each
+                for transfer_id, each in self._on_the_way.items()
+                if transfer_id >= 0
+            }
 
     # ------------------------------------------------------------ sending
 
-    def send_payload(self, request_id: int, message: Message, payload: Payload, at_s: float, reply_at_s: float = 0.0) -> Send:
+    def send_payload(
+        self,
+        request_id: int,
+        message: Message,
+        payload: Payload,
+        at_s: float,
+        reply_at_s: float = 0.0,
+    ) -> Send:
         """Send a payload. `reply_at_s`: as in `expect_ack`."""
         size = self._bytes_of(message, payload)
         self.expect_ack(request_id, size, at_s, reply_at_s)
@@ -157,7 +202,9 @@ class Connection:
         """Send a message without a payload."""
         return Send(target="up", peer=self.name, message=message)
 
-    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float, reply_at_s: float = 0.0) -> None:
+    def expect_ack(
+        self, transfer_id: int, size_bytes: int, at_s: float, reply_at_s: float = 0.0
+    ) -> None:
         """A payload is on the link. `reply_at_s`: that of its Transfer, if it is Work."""
         self._on_the_way.pop(transfer_id, None)
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, reply_at_s)
@@ -165,7 +212,10 @@ class Connection:
             del self._on_the_way[next(iter(self._on_the_way))]
 
     def watch_congestion(self, transfer_id: int, budget_s: float, num_in_flight: int) -> None:
-        """Let a payload that was just sent adjust the window. The arguments are those of its Transfer."""
+        """Let a payload that was just sent adjust the window.
+
+        The arguments are those of its Transfer.
+        """
         transfer = self._on_the_way[transfer_id]
         transfer.budget_s = budget_s
         transfer.num_in_flight = num_in_flight
@@ -186,9 +236,12 @@ class Connection:
             self.mark_lost(f"nothing arrived for {at_s - beat.heard_at_s:.2f} s")
         if at_s < beat.next_ping_at_s:
             return []
+
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if not self.list_transfers() and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
+        if not self.list_transfers() and heartbeat.take_probe(
+            beat, self.estimate, self.num_others, at_s
+        ):
             sends.append(self.probe(at_s))
         return sends
 
@@ -198,7 +251,10 @@ class Connection:
         return heartbeat.find_next_tick_at_s(self.heartbeat)
 
     def set_rest(self, rest_s: float, at_s: float) -> None:
-        """Change the time between two pings. After an idle time the last report counts as current, because there is no better guess."""
+        """Change the time between two pings.
+
+        After an idle time the last report counts as current, because there is no better guess.
+        """
         if heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s) and self.is_reachable:
             self.pong_at_s = self.reported_at_s = at_s
 
@@ -213,15 +269,23 @@ class Connection:
         return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
 
     def probe(self, at_s: float, payload: Payload = PROBE) -> Send:
-        """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
+        """Send a ping with a payload to measure the rate.
+
+        Its transfer id is minus its sequence number.
+        """
         self._sequence += 1
         ping = Ping(sequence=self._sequence)
         return self.send_payload(-self._sequence, ping, payload, at_s)
 
     def take_large_probe(self, wanted_bytes_per_s: float, at_s: float) -> bool:
-        """Whether to send LARGE_PROBE now, because usual probes cannot tell whether the link has this rate."""
+        """Whether to send LARGE_PROBE now, because usual probes cannot tell whether the link has
+        this rate.
+        """
         is_unclear = RESOLVED_BYTES_PER_S < self.estimate.rate_bytes_per_s < wanted_bytes_per_s
-        if not (is_unclear and self.takes_work) or at_s < self._large_probe_at_s + LARGE_PROBE_EVERY_S:
+        if (
+            not (is_unclear and self.takes_work)
+            or at_s < self._large_probe_at_s + LARGE_PROBE_EVERY_S
+        ):
             return False
         self._large_probe_at_s = at_s
         return True
@@ -239,7 +303,10 @@ class Connection:
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
 
     def note_change(self, event: ConnectionChanged) -> None:
-        """A new connection is pinged at once. The node is lost with its connection, and not silent while a large message arrives."""
+        """A new connection is pinged at once.
+
+        The node is lost with its connection, and not silent while a large message arrives.
+        """
         match event.change:
             case "opened":
                 self.heartbeat.next_ping_at_s = event.at_s
@@ -254,8 +321,15 @@ class Connection:
     def mark_lost(self, reason: str) -> None:
         """The node is unreachable until something arrives from it."""
         if self.is_reachable:
-            self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
+            self._notes.append(
+                Note(
+                    text="a node is lost",
+                    details={"node": self._shown_name, "reason": reason},
+                    level="warning",
+                )
+            )
             self._was_lost = True
+
         self.takes_work = False
         heartbeat.on_loss(self.heartbeat, self.estimate)
 
@@ -297,11 +371,15 @@ class Connection:
             link_estimate.on_pong(self.estimate, at_s - sent_at_s, was_alone)
             self._forget_before(sent_at_s)
             return False
-        self.on_ack(-pong.sequence, at_s)  # probes are not in `_pinged`, and their Pong is their acknowledgement
+        # Probes are not in `_pinged`, and their Pong is their acknowledgement.
+        self.on_ack(-pong.sequence, at_s)
         return True
 
     def _forget_before(self, pinged_at_s: float) -> None:
-        """Forget payloads from before a ping that is answered. Messages keep their order, so they were lost with a connection."""
+        """Forget payloads from before a ping that is answered.
+
+        Messages keep their order, so they were lost with a connection.
+        """
         while self._on_the_way and next(iter(self._on_the_way.values())).sent_at_s < pinged_at_s:
             del self._on_the_way[next(iter(self._on_the_way))]
 
@@ -329,7 +407,10 @@ class Connection:
         )
 
     def on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
-        """Take in the receipt in a message of this size. Returns when the message would have arrived if it were empty."""
+        """Take in the receipt in a message of this size.
+
+        Returns when the message would have arrived if it were empty.
+        """
         empty_at_s = link_estimate.date_receipt(self.estimate, receipt.at_s, num_bytes, at_s)
         for transfer_id, age_s in receipt.arrivals:
             self.on_ack(transfer_id, empty_at_s - age_s)
@@ -339,7 +420,10 @@ class Connection:
         return empty_at_s
 
     def on_ack(self, transfer_id: int, at_s: float) -> None:
-        """The node has received the payload. `at_s`: when an immediate acknowledgement came, or would have come."""
+        """The node has received the payload.
+
+        `at_s`: when an immediate acknowledgement came, or would have come.
+        """
         transfer = self._on_the_way.pop(transfer_id, None)
         if transfer is not None and at_s >= transfer.sent_at_s:
             link_estimate.on_ack(self.estimate, transfer, at_s)
@@ -376,21 +460,41 @@ class Connection:
         return self.estimate.congestion.window < math.inf
 
     def get_telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
-        """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""
+        """Latest telemetry of the node and of those above it, with its current age.
+
+        The result is empty if the node takes no work.
+        """
         if not self.takes_work:
             return ()
-        return tuple([replace(node, age_s=at_s - self.date_report(node) + self.estimate.delay_s) for node in self.servers.values()])
+        return tuple(
+            [
+                replace(node, age_s=at_s - self.date_report(node) + self.estimate.delay_s)
+                for node in self.servers.values()
+            ]
+        )
 
     def date_report(self, node: NodeTelemetry) -> float:
-        """The time of a report in `servers`. It includes the attempts that were acknowledged until then."""
+        """The time of a report in `servers`.
+
+        It includes the attempts that were acknowledged until then.
+        """
         if node.tier == self.last_telemetry[0].tier:
             return self.reported_at_s
         return self.pong_at_s - node.age_s
 
-    def find_other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
-        """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
+    def find_other_version(
+        self, model: str, version: str, *, with_cloud: bool
+    ) -> NodeTelemetry | None:
+        """The first node on this way that has reported another version of the model.
+
+        `with_cloud`: whether the cloud counts.
+        """
         for node in self.last_telemetry:
-            if node.versions.get(model) != version and node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
+            if (
+                node.versions.get(model) != version
+                and node.lacks(model, version)
+                and (with_cloud or node.tier != "cloud")
+            ):
                 return node
         return None
 
@@ -399,7 +503,10 @@ class Connection:
         link = self.estimate
         outstanding_bytes = overdue_s = 0.0
         if self._on_the_way or self.on_same_link:
-            outstanding_bytes, overdue_s = link_estimate.expect_queue(link, self.list_transfers(), at_s)
+            outstanding_bytes, overdue_s = link_estimate.expect_queue(
+                link, self.list_transfers(), at_s
+            )
+
         return LinkView(
             rate_bytes_per_s=link.rate_bytes_per_s,
             delay_s=link.delay_s,
@@ -412,7 +519,9 @@ class Connection:
         )
 
     def list_link_views(self, at_s: float) -> list[LinkView]:
-        """The link to the node, then the reported link to its cloud, with the current age of their estimates."""
+        """The link to the node, then the reported link to its cloud, with the current age of their
+        estimates.
+        """
         views = [self.view_link(at_s)]
         for link in self.links[:1]:
             age_s = link.age_s + at_s - self.pong_at_s + self.estimate.delay_s

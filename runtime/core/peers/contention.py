@@ -1,13 +1,19 @@
-"""Contention: how many jobs of other devices wait at a shared server or link. The queue price charges a request for delaying them.
+"""Contention: how many jobs of other devices wait at a shared server or link.
 
-    a server or a link    adds up how long the jobs of the downstream nodes will stay. By Little's law, that is their mean number there
-    its Pong              has this number, and the share of the jobs that came from other nodes than the receiver
+The queue price charges a request for delaying them.
+
+    a server or a link    adds up how long the jobs of the downstream nodes will stay. By Little's
+                          law, that is their mean number there
+    its Pong              has this number, and the share of the jobs that came from other nodes than
+                          the receiver
     a device              multiplies the two
 
-Job counts show a burst only after it has begun. So a server also reports how many other nodes send it heartbeats.
+Job counts show a burst only after it has begun. So a server also reports how many other nodes send
+it heartbeats.
 
-Requests that clients send directly to a server do not count, so a device that is alone sees no contention.
-The compiled simulator compiles this module. Source: Little, A proof for the queuing formula L = lambda W, Operations Research 1961.
+Requests that clients send directly to a server do not count, so a device that is alone sees no
+contention. The compiled simulator compiles this module. Source: Little, A proof for the queuing
+formula L = lambda W, Operations Research 1961.
 """
 
 from __future__ import annotations
@@ -16,11 +22,20 @@ import math
 from dataclasses import dataclass
 
 MEMORY_PERIODS = 8.0
-"""Time constant of the means, in periods of heartbeats. In simulated fleets, 4 and 16 were within 2 %, and 1 cost up to 10 % more."""
+"""Time constant of the means, in periods of heartbeats.
+
+In simulated fleets, 4 and 16 were within 2 %, and 1 cost up to 10 % more.
+"""
 PRESENT_WEIGHT = 0.2
-"""Weight of the jobs that wait now, beside the mean. Without them, simulated fleets cost up to 4 % more."""
+"""Weight of the jobs that wait now, beside the mean.
+
+Without them, simulated fleets cost up to 4 % more.
+"""
 WINDOW_PERIODS = 2.0
-"""Length of a window in which nodes are counted, in periods of heartbeats. An idle node sends so few that it rarely counts."""
+"""Length of a window in which nodes are counted, in periods of heartbeats.
+
+An idle node sends so few that it rarely counts.
+"""
 
 
 @dataclass(slots=True)
@@ -47,7 +62,10 @@ def compute_mean_jobs(jobs: RecentJobs, at_s: float) -> float:
 
 
 def compute_others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> float:
-    """The share of the recent jobs that came from others. The next own job counts too, so the share is 0 after a long silence."""
+    """The share of the recent jobs that came from others.
+
+    The next own job counts too, so the share is 0 after a long silence.
+    """
     number = of_all.number * _compute_decay(of_all, at_s)
     return max(0.0, number - own.number * _compute_decay(own, at_s)) / (number + 1)
 
@@ -63,7 +81,10 @@ class NodeCount:
 
 
 def count_node(count: NodeCount, last_window: int, at_s: float) -> int:
-    """Count a node's heartbeat, and return the index of its window. `last_window`: the window of the node's previous heartbeat, or -1."""
+    """Count a node's heartbeat, and return the index of its window.
+
+    `last_window`: the window of the node's previous heartbeat, or -1.
+    """
     window = int(at_s / count.window_s)
     if window != count.window:
         count.number_before = count.number if window == count.window + 1 else 0
@@ -79,9 +100,18 @@ def count_others(count: NodeCount) -> int:
 
 
 def compute_contention(
-    edge_share: float, cloud_share: float, edge_jobs: float, wan_jobs: float, cloud_jobs: float, edge_waiting: int, cloud_waiting: int
+    edge_share: float,
+    cloud_share: float,
+    edge_jobs: float,
+    wan_jobs: float,
+    cloud_jobs: float,
+    edge_waiting: int,
+    cloud_waiting: int,
 ) -> tuple[float, float, float]:
-    """The jobs of other devices on edge, wan and cloud. `cloud_share`: of other edges. `*_jobs`: results of `compute_mean_jobs`."""
+    """The jobs of other devices on edge, wan and cloud.
+
+    `cloud_share`: of other edges. `*_jobs`: results of `compute_mean_jobs`.
+    """
     # A job in the cloud is the device's own only if it came from its edge, and was its own there.
     cloud_share = 1 - (1 - edge_share) * (1 - cloud_share)
     return (
@@ -91,8 +121,12 @@ def compute_contention(
     )
 
 
-def expect_free_at_s(backlog_s: float, reported_at_s: float, others_load: float, at_s: float) -> float:
-    """When a server will have done its reported backlog, and the `others_load` seconds per second that others have added since."""
+def expect_free_at_s(
+    backlog_s: float, reported_at_s: float, others_load: float, at_s: float
+) -> float:
+    """When a server will have done its reported backlog, and the `others_load` seconds per second
+    that others have added since.
+    """
     return reported_at_s + backlog_s + (at_s - reported_at_s) * min(1.0, others_load)
 
 

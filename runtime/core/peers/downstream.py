@@ -1,14 +1,16 @@
-"""A node's view of those below it: which nodes send it pings, and how much work each of them offers.
+"""A node's view of those below it: which nodes send it pings, and how much work each of them
+offers.
 
-A downstream node sends a Ping as its heartbeat, and sometimes a large second one, a probe, to measure its link.  The Pong tells it three
-things about the other nodes (contention.py), so that it can predict the delays that it meets and causes:
+A downstream node sends a Ping as its heartbeat, and sometimes a large second one, a probe, to
+measure its link. The Pong tells it three things about the other nodes (contention.py), so that it
+can predict the delays that it meets and causes:
 
     measure_others_load     the seconds of work that they offer each second
     compute_others_share    their share of the recent jobs
     count_others            how many of them have sent a heartbeat lately
 
-A node that will stop waits until no downstream node needs it.
-Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for replies.
+A node that will stop waits until no downstream node needs it. Clients send no pings, so they have
+no entry here. Downstream also builds the Send instructions for replies.
 """
 
 from __future__ import annotations
@@ -17,19 +19,32 @@ from dataclasses import dataclass, field
 
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.peers import contention
-from drlctl.runtime.core.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
+from drlctl.runtime.core.peers.contention import (
+    MEMORY_PERIODS,
+    WINDOW_PERIODS,
+    NodeCount,
+    RecentJobs,
+)
 from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PRESENT_S = 1.0
-"""A node that will stop waits this long for the next ping of a downstream node, from when that is due."""
+"""A node that will stop waits this long for the next ping of a downstream node, from when that is
+due.
+"""
 MAX_ARRIVALS = 256
 """Most acknowledgements that wait for a receipt."""
 SHORTEST_COUNT = 0.75
-"""Shortest time over which a load is measured, in heartbeat periods. Extra pings follow bursts of work, and would overstate it."""
+"""Shortest time over which a load is measured, in heartbeat periods.
+
+Extra pings follow bursts of work, and would overstate it.
+"""
 FORGOTTEN_AFTER_S = 300.0
-"""A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
+"""A node is removed after this time without a ping, five of the longest telemetry periods.
+
+If it reconnects, it has a new id.
+"""
 
 
 @dataclass(slots=True)
@@ -37,19 +52,26 @@ class _Node:
     pinged_at_s: float
     counted_at_s: float
     counted_s: float
-    """All work that was offered up to `counted_at_s`, plus this peer's own since.  What `_offered_s` has beyond that came from others."""
+    """All work that was offered up to `counted_at_s`, plus this peer's own since.
+
+    What `_offered_s` has beyond that came from others.
+    """
     jobs: RecentJobs
     arrivals: list[tuple[int, float]] = field(default_factory=list)
     """Its local ids of the Work that is not acknowledged yet, with the times of arrival."""
     others_load: float = 0.0
     window: int = -1
-    """The number of the time window in which it was last counted, so that it counts once in each."""
+    """The number of the time window in which it was last counted, so that it counts once in each.
+    """
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
 
 class Downstream:
-    """The nodes below and their work. A peer must be registered before the values of its Pong are computed."""
+    """The nodes below and their work.
+
+    A peer must be registered before the values of its Pong are computed.
+    """
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
@@ -68,9 +90,19 @@ class Downstream:
         if known is not None:
             known.pinged_at_s = at_s
             return
+
         # nodes that reconnect have new ids, so old ones would accumulate
-        self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
-        self._nodes[peer] = _Node(pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s, jobs=RecentJobs(self.jobs.memory_s))
+        self._nodes = {
+            name: node
+            for name, node in self._nodes.items()
+            if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S
+        }
+        self._nodes[peer] = _Node(
+            pinged_at_s=at_s,
+            counted_at_s=at_s,
+            counted_s=self._offered_s,
+            jobs=RecentJobs(self.jobs.memory_s),
+        )
 
     def note_arrival(self, peer: bytes, transfer_id: int, at_s: float) -> None:
         """Keep the acknowledgement of a Work for the next receipt."""
@@ -81,7 +113,12 @@ class Downstream:
         """`Receipt.arrivals` for a peer; None if it is no registered node."""
         if (node := self._nodes.get(peer)) is None:
             return None
-        arrivals = tuple([(transfer_id, max(0.0, at_s - arrived_at_s)) for transfer_id, arrived_at_s in node.arrivals])
+        arrivals = tuple(
+            [
+                (transfer_id, max(0.0, at_s - arrived_at_s))
+                for transfer_id, arrived_at_s in node.arrivals
+            ]
+        )
         node.arrivals.clear()
         return arrivals
 
@@ -95,11 +132,15 @@ class Downstream:
             contention.add_job(node.jobs, stay_s, at_s)
 
     def compute_others_share(self, peer: bytes, at_s: float) -> float:
-        """Share of the recent jobs that came from nodes other than this registered one, for its Pong."""
+        """Share of the recent jobs that came from nodes other than this registered one, for its
+        Pong.
+        """
         return contention.compute_others_share(self.jobs, self._nodes[peer].jobs, at_s)
 
     def count_others(self, peer: bytes, at_s: float) -> int:
-        """Count the heartbeat of a registered node, and return the number of other active nodes for its Pong."""
+        """Count the heartbeat of a registered node, and return the number of other active nodes for
+        its Pong.
+        """
         node = self._nodes[peer]
         node.window = contention.count_node(self._count, node.window, at_s)
         return contention.count_others(self._count)
@@ -112,13 +153,16 @@ class Downstream:
                 node.jobs = RecentJobs(self.jobs.memory_s)
 
     def measure_others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
-        """Seconds of work per second that others have offered since a registered node's last heartbeat, for its Pong.
+        """Seconds of work per second that others have offered since a registered node's last
+        heartbeat, for its Pong.
 
         A probe follows a heartbeat at once, so it gets the same value.
         """
         node = self._nodes[peer]
         if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT * self._period_s:
-            node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)
+            node.others_load = max(0.0, self._offered_s - node.counted_s) / (
+                at_s - node.counted_at_s
+            )
             node.counted_at_s = at_s
             node.counted_s = self._offered_s
         return node.others_load
@@ -137,8 +181,13 @@ class Downstream:
         self._nodes.pop(peer, None)
 
     def is_needed(self, at_s: float) -> bool:
-        """Whether a downstream node may still send work: it has pinged lately, and has not confirmed that this node may stop."""
-        return any(not node.is_released and at_s - node.pinged_at_s < self._period_s + PRESENT_S for node in self._nodes.values())
+        """Whether a downstream node may still send work: it has pinged lately, and has not
+        confirmed that this node may stop.
+        """
+        return any(
+            not node.is_released and at_s - node.pinged_at_s < self._period_s + PRESENT_S
+            for node in self._nodes.values()
+        )
 
     @property
     def peers(self) -> list[bytes]:
@@ -146,10 +195,22 @@ class Downstream:
         return list(self._nodes)
 
     def send_control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
-        """Send a message without a payload. `request_id`: local id of the request that it is about."""
+        """Send a message without a payload.
+
+        `request_id`: local id of the request that it is about.
+        """
         return Send(target="down", peer=peer, message=message, request_id=request_id)
 
-    def send_payload(self, peer: bytes, transfer_id: int, message: Message, payload: Payload) -> Send:
+    def send_payload(
+        self, peer: bytes, transfer_id: int, message: Message, payload: Payload
+    ) -> Send:
         """Send a payload."""
         size = self.bytes_of(message, payload)
-        return Send(target="down", peer=peer, message=message, payload=payload, request_id=transfer_id, num_bytes=size)
+        return Send(
+            target="down",
+            peer=peer,
+            message=message,
+            payload=payload,
+            request_id=transfer_id,
+            num_bytes=size,
+        )

@@ -1,18 +1,22 @@
 """The edges that a device knows, and which of them it uses.
 
-An edge is known from the configuration, from an announcement, or as the successor of an edge whose service has moved. The device
-connects to those that it trusts, and keeps asking them for their offers, so that the next edge is ready when the present one goes.
-It keeps its edge until the edge is lost, stops or moves: a change costs the result cache and the estimates of the link.
+An edge is known from the configuration, from an announcement, or as the successor of an edge whose
+service has moved. The device connects to those that it trusts, and keeps asking them for their
+offers, so that the next edge is ready when the present one goes. It keeps its edge until the edge
+is lost, stops or moves: a change costs the result cache and the estimates of the link.
 
-After a change, new requests go to the new edge at once. The former edge finishes those that it has, and is then released.
+After a change, new requests go to the new edge at once. The former edge finishes those that it has,
+and is then released.
 
-The edge that the device keeps is its home edge. With a routing other than `home`, requests go to all edges that are ready, and the home
-edge serves for training and models. The cloud may be among those routes, but never becomes the home edge.
+The edge that the device keeps is its home edge. With a routing other than `home`, requests go to
+all edges that are ready, and the home edge serves for training and models. The cloud may be among
+those routes, but never becomes the home edge.
 
-The device's state machine calls `handle`. It updates the table of peers, chooses the home edge (`_reconsider`), adds and removes
-further routes (`_update_routes`), and releases former edges.
+The device's state machine calls `handle`. It updates the table of peers, chooses the home edge
+(`_reconsider`), adds and removes further routes (`_update_routes`), and releases former edges.
 
-The table is a `Peers`. A peer's `name` is its address, and an empty name stands for no edge. Addresses of one process are aliases.
+The table is a `Peers`. A peer's `name` is its address, and an empty name stands for no edge.
+Addresses of one process are aliases.
 
     by_name    all known edges
     above      the home edge
@@ -20,8 +24,9 @@ The table is a `Peers`. A peer's `name` is its address, and an empty name stands
     routes     `upstream` and `further`
     active     `routes`, and former edges that still hold requests
 
-An edge is ready if it answers, is not stopping, is trusted, and has the device's models.
-In its offer, `load.nodes` is the telemetry of the edge itself, and then that of its cloud if it reaches one.
+An edge is ready if it answers, is not stopping, is trusted, and has the device's models. In its
+offer, `load.nodes` is the telemetry of the edge itself, and then that of its cloud if it reaches
+one.
 """
 
 from __future__ import annotations
@@ -29,22 +34,49 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 
-from drlctl.runtime.core.events import Announced, Connect, ConnectionChanged, Instruction, Note, Received, Send, Tick
+from drlctl.runtime.core.events import (
+    Announced,
+    Connect,
+    ConnectionChanged,
+    Instruction,
+    Note,
+    Received,
+    Send,
+    Tick,
+)
 from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S
 from drlctl.runtime.core.peers.heartbeat import find_next_multiple
 from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.routes import Leg, estimate_finish_s
-from drlctl.runtime.messages import IDLE_PERIOD_S, MAX_NAME_CHARS, EdgeView, Leaving, Offer, OfferQuery
+from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
+    MAX_NAME_CHARS,
+    EdgeView,
+    Leaving,
+    Offer,
+    OfferQuery,
+)
 from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, RouteReport
 
 ASK_S = 0.5
-"""Time between two offer queries to each edge. At the start, also the wait for the first edge of the configuration."""
+"""Time between two offer queries to each edge.
+
+At the start, also the wait for the first edge of the configuration.
+"""
 SETTLED_ASK_S = 5.0
-"""Replaces ASK_S while a device has only one edge, whose heartbeats show no change. An edge announces its move unasked."""
+"""Replaces ASK_S while a device has only one edge, whose heartbeats show no change.
+
+An edge announces its move unasked.
+"""
 MAX_UNANSWERED = 3
-"""Questions without a reply after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
+"""Questions without a reply after which an edge counts as silent.
+
+The edge in use has heartbeats instead (connection.py).
+"""
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
-"""An offer, or a question for one, that is older than this no longer shows that its sender is there."""
+"""An offer, or a question for one, that is older than this no longer shows that its sender is
+there.
+"""
 MAX_NOTED = 100
 """Most unusable edges that are logged. Anybody can announce more, and could fill the disk."""
 SMALL_WORK_S = 1e-3
@@ -52,11 +84,15 @@ UNTRUSTED = "its key lacks the role edge"
 
 
 class EdgeChoice:
-    """Fills the table of a device's peers, and chooses the upstream node. `versions`: the device's models -> their versions.
+    """Fills the table of a device's peers, and chooses the upstream node.
 
-    `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may send data to another address.
-    If the connection of `peers` has a name, the listed edges are used at once, whatever they offer.
-    `link_to`: the name of the link to an edge of that name; None if the device uses only one edge at a time.
+    `versions`: the device's models -> their versions.
+
+    `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may
+    send data to another address. If the connection of `peers` has a name, the listed edges are used
+    at once, whatever they offer.
+    `link_to`: the name of the link to an edge of that name; None if the device uses only one edge
+    at a time.
     """
 
     def __init__(
@@ -75,18 +111,26 @@ class EdgeChoice:
         self._trusts = trusts
         self._link_to = link_to
         self._preset_address = peers.upstream.name
-        """Address of the edge that is used without waiting for an offer; empty if the device first asks for offers."""
+        """Address of the edge that is used without waiting for an offer.
+
+        It is empty if the device first asks for offers.
+        """
         self._nobody = Peer(peers.upstream.connection.clone_for(b""))
         """The upstream node while no edge is ready."""
         self._listed = [address.encode() for address in listed]
         self._announced: list[bytes] = []
         self._noted: set[tuple[bytes, str]] = set()
         self._ask_at_s = self._update_at_s = 0.0
-        """When the next offer queries are due, and when `_update` is. An announcement makes only the update due at once."""
+        """When the next offer queries are due, and when `_update` is.
+
+        An announcement makes only the update due at once.
+        """
         self._settled_until_s = 0.0
         """Until when a settled device skips them."""
         self._patient_until_s = math.inf
-        """Until when a device that has just started waits for its preferred edge, although another one is ready."""
+        """Until when a device that has just started waits for its preferred edge, although another
+        one is ready.
+        """
         peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
         if link_to is not None and self._preset_address:
             for address in self._listed[1:]:  # the first is the home edge
@@ -103,7 +147,10 @@ class EdgeChoice:
     # ------------------------------------------------------------ events
 
     def handle(self, event: Received | ConnectionChanged | Announced | Tick) -> list[Instruction]:
-        """Update the table, and change the edge if that is due. Heartbeats cause enough Ticks for this."""
+        """Update the table, and change the edge if that is due.
+
+        Heartbeats cause enough Ticks for this.
+        """
         out: list[Instruction] = []
         if isinstance(event, Announced):
             self._announced = [address.encode() for address in event.addresses]
@@ -112,23 +159,41 @@ class EdgeChoice:
         if isinstance(event, Tick):
             if event.at_s >= self._update_at_s and not self._is_settled(event.at_s):
                 out = self._update(event.at_s)
-            elif self._current.connection.is_reachable:  # between two updates, a Tick matters only without a working home edge
+            # Between two updates, a Tick matters only without a working home edge.
+            elif self._current.connection.is_reachable:
                 return []
         elif (edge := self._peers.by_name.get(event.peer)) is not None and edge.is_trusted:
             out = self._on_edge(edge, event)
-        return [*out, *self._reconsider(event.at_s), *self._update_routes(event.at_s), *self._release_former()]
+
+        return [
+            *out,
+            *self._reconsider(event.at_s),
+            *self._update_routes(event.at_s),
+            *self._release_former(),
+        ]
 
     def wake(self, at_s: float) -> None:
         """Ask for offers at the next Tick."""
         self._ask_at_s = self._update_at_s = self._settled_until_s = at_s
 
     def _is_settled(self, at_s: float) -> bool:
-        """Whether there is nothing to choose or to learn: the only edge works, is trusted, and has the models of its last offer."""
+        """Whether there is nothing to choose or to learn: the only edge works, is trusted, and has
+        the models of its last offer.
+        """
         edge = self._current
         up = edge.connection
-        if at_s >= self._settled_until_s or len(self._peers.by_name) > 1 or up.heartbeat.rest_s or edge.offer is None:
+        if (
+            at_s >= self._settled_until_s
+            or len(self._peers.by_name) > 1
+            or up.heartbeat.rest_s
+            or edge.offer is None
+        ):
             return False
-        has_same_models = "edge" in up.servers and up.servers["edge"].versions == edge.offer.models == self._versions
+
+        has_same_models = (
+            "edge" in up.servers
+            and up.servers["edge"].versions == edge.offer.models == self._versions
+        )
         return has_same_models and edge.answers and up.takes_work and self._is_trusted(edge)
 
     def _on_edge(self, edge: Peer, event: Received | ConnectionChanged) -> list[Instruction]:
@@ -150,6 +215,7 @@ class EdgeChoice:
         successor = edge.successor
         if edge.offer is None or edge.offer.name != offer.name:
             edge.label = offer.name
+
         edge.offer = offer
         edge.offered_at_s = at_s
         edge.answers = True
@@ -163,36 +229,64 @@ class EdgeChoice:
         return []
 
     def _ask(self, edge: Peer, at_s: float) -> list[Instruction]:
-        """Ask for an offer. The id is the time in microseconds, so the reply tells the round-trip time."""
+        """Ask for an offer.
+
+        The id is the time in microseconds, so the reply tells the round-trip time.
+        """
         used_by = self._name if edge in self._peers.active else None
-        query = OfferQuery(request_id=int(at_s * 1e6), used_by=used_by, is_idle=self._current.connection.heartbeat.rest_s > 0)
+        query = OfferQuery(
+            request_id=int(at_s * 1e6),
+            used_by=used_by,
+            is_idle=self._current.connection.heartbeat.rest_s > 0,
+        )
         if edge.is_open:
             return [Send(target="up", peer=edge.name, message=query)]
         return []
 
     def _update(self, at_s: float) -> list[Instruction]:
         """Connect to new edges, forget old ones, and ask for offers."""
-        self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)  # only the first update sets it
+        # Only the first update sets it.
+        self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)
         before = self._find_trusted()
-        self._peers.by_name = {address: self._update_trust(self._find_or_make_peer(address)) for address in self._list_wanted()}
-        out: list[Instruction] = [Connect(addresses=self._find_trusted())] if self._find_trusted() != before else []
+        self._peers.by_name = {
+            address: self._update_trust(self._find_or_make_peer(address))
+            for address in self._list_wanted()
+        }
+        out: list[Instruction] = (
+            [Connect(addresses=self._find_trusted())] if self._find_trusted() != before else []
+        )
         for edge in self._peers.by_name.values():
             reason = self._find_refusal(edge)
             if reason and (edge.name, reason) not in self._noted and len(self._noted) < MAX_NOTED:
                 self._noted.add((edge.name, reason))
-                out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
+                out.append(
+                    Note(
+                        text="an edge cannot be used",
+                        details={"edge": edge.name.decode(), "reason": reason},
+                        level="warning",
+                    )
+                )
+
         if at_s >= self._ask_at_s:
             self._settled_until_s = at_s + SETTLED_ASK_S
-            self._ask_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.rest_s else at_s + ASK_S
+            self._ask_at_s = (
+                find_next_multiple(IDLE_PERIOD_S, at_s)
+                if self._current.connection.heartbeat.rest_s
+                else at_s + ASK_S
+            )
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
                 edge.num_unanswered += 1
                 out += self._ask(edge, at_s)
+
         self._update_at_s = self._ask_at_s
         return out
 
     def _list_wanted(self) -> list[bytes]:
-        """Addresses of the edges to keep. An edge that answers is kept without an announcement, because anybody can withdraw one."""
+        """Addresses of the edges to keep.
+
+        An edge that answers is kept without an announcement, because anybody can withdraw one.
+        """
         used = [edge.name for edge in self._peers.active]
         successors = [edge.successor for edge in self._peers.by_name.values()]
         answering = [edge.name for edge in self._peers.by_name.values() if edge.answers]
@@ -203,7 +297,9 @@ class EdgeChoice:
         return edge.name in self._listed or self._trusts(edge.name.decode())
 
     def _update_trust(self, edge: Peer) -> Peer:
-        """Update whether the edge is trusted, which may change while the device runs, and return the edge."""
+        """Update whether the edge is trusted, which may change while the device runs, and return
+        the edge.
+        """
         edge.is_trusted = self._is_trusted(edge)
         if not edge.is_trusted:
             edge.is_open = edge.answers = False
@@ -222,11 +318,14 @@ class EdgeChoice:
                 continue
             for same in self._list_aliases(route):
                 same.answers = False
-                if route.connection.heartbeat.rest_s:  # else it would be asked again only in a minute
+                # Else it would be asked again only in a minute.
+                if route.connection.heartbeat.rest_s:
                     self.wake(at_s)
+
         edge = self._choose(current, at_s)
         if edge.name == current.name:
             return []
+
         out: list[Instruction] = [*current.connection.take_notes()]
         is_in_use = edge in self._peers.further  # a further route has begun already
         self._peers.use(edge)
@@ -240,15 +339,22 @@ class EdgeChoice:
         out: list[Instruction] = []
         if self._link_to is None or not self._current.name:
             return out
+
         for edge in peers.by_name.values():
             is_usable = self._is_ready(edge) and not edge.successor
-            # A listed edge may be in use before its first offer, so the lack of an offer does not remove it.
-            if edge in peers.further and not is_usable and (edge.offer is not None or not edge.is_trusted):
+            # A listed edge may be in use before its first offer, so the lack of an offer does not
+            # remove it.
+            if (
+                edge in peers.further
+                and not is_usable
+                and (edge.offer is not None or not edge.is_trusted)
+            ):
                 peers.remove_route(edge)
                 out += edge.connection.take_notes()
             elif is_usable and not any(same in peers.routes for same in self._list_aliases(edge)):
                 peers.add_route(edge)
                 out += self._begin(edge, at_s)
+
         self._relate_routes()
         return out
 
@@ -257,26 +363,46 @@ class EdgeChoice:
         if self._link_to is not None:
             names = [edge.offer.name for edge in self._peers.routes if edge.offer is not None]
             for edge in self._peers.routes:
-                edge.label = edge.offer.name if edge.offer is not None and names.count(edge.offer.name) == 1 else edge.name.decode()
+                edge.label = (
+                    edge.offer.name
+                    if edge.offer is not None and names.count(edge.offer.name) == 1
+                    else edge.name.decode()
+                )
             links = {edge.connection: self._link_to(edge.label) for edge in self._peers.routes}
             for connection, name in links.items():
-                connection.on_same_link = [other for other in links if other is not connection and links[other] == name]
+                connection.on_same_link = [
+                    other for other in links if other is not connection and links[other] == name
+                ]
 
     def _begin(self, edge: Peer, at_s: float) -> list[Instruction]:
-        """Make an edge usable at once with the telemetry in its offer, and tell it that this device uses it."""
+        """Make an edge usable at once with the telemetry in its offer, and tell it that this device
+        uses it.
+        """
         if edge.offer is None:
             return []
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
-        edge.connection.heartbeat.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S  # the offer is from an idle time
-        note = Note(text="the device uses an edge", details={"name": edge.offer.name, "edge": edge.name.decode()})
+        # The offer is from an idle time.
+        edge.connection.heartbeat.is_unconfirmed = at_s - edge.offered_at_s > OFFER_LASTS_S
+        note = Note(
+            text="the device uses an edge",
+            details={"name": edge.offer.name, "edge": edge.name.decode()},
+        )
         return [note, *self._ask(edge, at_s)]
 
     def _release_former(self) -> list[Instruction]:
-        """Stop the heartbeats to former edges that hold no more requests, and tell them that the device has left."""
-        done = [edge for edge in self._peers.active if edge not in self._peers.routes and not edge.attempts]
+        """Stop the heartbeats to former edges that hold no more requests, and tell them that the
+        device has left.
+        """
+        done = [
+            edge
+            for edge in self._peers.active
+            if edge not in self._peers.routes and not edge.attempts
+        ]
         for edge in done:
             self._peers.active.remove(edge)
-        return [Send(target="up", peer=edge.name, message=Leaving()) for edge in done if edge.is_open]
+        return [
+            Send(target="up", peer=edge.name, message=Leaving()) for edge in done if edge.is_open
+        ]
 
     def _choose(self, current: Peer, at_s: float) -> Peer:
         """The edge for the next request."""
@@ -285,11 +411,22 @@ class EdgeChoice:
         may_stay = not self._find_refusal(current)
         if may_stay and current.connection.takes_work:
             return current
-        ready = [edge for edge in self._peers.by_name.values() if edge is not current and self._may_be_home(edge)]
+
+        ready = [
+            edge
+            for edge in self._peers.by_name.values()
+            if edge is not current and self._may_be_home(edge)
+        ]
         if not ready:
             return current if may_stay else self._nobody
+
         best = min(ready, key=self._rank)
-        if not current.name and self._listed and best.name != self._listed[0] and at_s < self._patient_until_s:
+        if (
+            not current.name
+            and self._listed
+            and best.name != self._listed[0]
+            and at_s < self._patient_until_s
+        ):
             return current  # no edge yet: the preferred one may still answer
         return self._find_successor(best) or best
 
@@ -305,13 +442,17 @@ class EdgeChoice:
         return None
 
     def _rank(self, edge: Peer) -> tuple[bool, int, int, float]:
-        """Edges that have not moved first; then by the list; then those with a cloud; then by round trip and backlog."""
+        """Edges that have not moved first; then by the list; then those with a cloud; then by round
+        trip and backlog.
+        """
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
         return bool(edge.successor), place, -len(nodes), _estimate_response_s(edge)
 
     def _may_be_home(self, edge: Peer) -> bool:
-        is_cloud = edge.offer is not None and any(node.tier == "cloud" for node in edge.offer.load.nodes[:1])
+        is_cloud = edge.offer is not None and any(
+            node.tier == "cloud" for node in edge.offer.load.nodes[:1]
+        )
         return self._is_ready(edge) and not is_cloud
 
     def _is_ready(self, edge: Peer) -> bool:
@@ -322,7 +463,8 @@ class EdgeChoice:
         if not edge.is_trusted:
             return UNTRUSTED
         if edge.offer is not None and edge.name != self._preset_address:
-            # The edge must have each of the device's versions: in use, or among the others that it holds.
+            # The edge must have each of the device's versions: in use, or among the others that it
+            # holds.
             others = edge.offer.load.nodes[0].other_versions if edge.offer.load.nodes else ()
             for model, version in self._versions.items():
                 if edge.offer.models.get(model) != version and version not in others:
@@ -335,7 +477,11 @@ class EdgeChoice:
         """All table entries that lead to the same process as this edge, one for each address."""
         if edge.offer is None:
             return [edge]
-        return [other for other in self._peers.by_name.values() if other.offer is not None and other.offer.instance == edge.offer.instance]
+        return [
+            other
+            for other in self._peers.by_name.values()
+            if other.offer is not None and other.offer.instance == edge.offer.instance
+        ]
 
     def _find_trusted(self) -> frozenset[bytes]:
         return frozenset(edge.name for edge in self._peers.by_name.values() if edge.is_trusted)
@@ -354,7 +500,10 @@ class EdgeChoice:
         )
 
     def list_reports(self, at_s: float) -> tuple[RouteReport, ...]:
-        """The edges that have ever answered, the home edge first. One with several addresses has the report of the best."""
+        """The edges that have ever answered, the home edge first.
+
+        One with several addresses has the report of the best.
+        """
         routes = self._peers.routes
         others = sorted(self._peers.by_name.values(), key=lambda edge: not edge.answers)
         best: dict[str, Peer] = {}
@@ -371,11 +520,13 @@ class EdgeChoice:
             nodes = edge.offer.load.nodes if edge.offer and edge.answers else ()
         if not nodes:
             return RouteReport(edge=name, state=state, num_sent=edge.num_sent)
+
         return RouteReport(
             edge=name,
             state=state,
             # The slowdown for the device's first model; 0 if it is unknown.
-            slowdown=nodes[0].time_factor * (nodes[0].get_slowdown(next(iter(self._versions.values()), "")) or 0.0),
+            slowdown=nodes[0].time_factor
+            * (nodes[0].get_slowdown(next(iter(self._versions.values()), "")) or 0.0),
             cores=nodes[0].cores,
             backlog_s=nodes[0].backlog_s,
             rate_bytes_per_s=edge.connection.estimate.rate_bytes_per_s if state == IN_USE else 0.0,
@@ -388,7 +539,9 @@ class EdgeChoice:
             return IN_USE
         if not edge.answers:
             return SILENT if edge.is_trusted else UNTRUSTED
-        return self._find_refusal(edge) or ("stopping" if edge.is_leaving else "moved" if edge.successor else READY)
+        return self._find_refusal(edge) or (
+            "stopping" if edge.is_leaving else "moved" if edge.successor else READY
+        )
 
 
 def _estimate_response_s(edge: Peer) -> float:

@@ -1,12 +1,13 @@
 """The heartbeats of a connection: when to ping, and when the peer counts as lost.
 
-The peer is lost when nothing arrives from it for `timeout_s` and four times the deviation of its round trips. Time in which this process
-itself did not run does not count. A device with few requests, or with a small budget, lets the connection rest: it sends few pings,
-and silence counts only after a ping. The same holds if `period_s` is not shorter than `timeout_s`.
-The longest rest is that of an idle device, which has had no client for `idle_after_s`.
+The peer is lost when nothing arrives from it for `timeout_s` and four times the deviation of its
+round trips. Time in which this process itself did not run does not count. A device with few
+requests, or with a small budget, lets the connection rest: it sends few pings, and silence counts
+only after a ping. The same holds if `period_s` is not shorter than `timeout_s`. The longest rest is
+that of an idle device, which has had no client for `idle_after_s`.
 
-connection.py keeps a Heartbeat and calls most of these functions. The device chooses its rest with `extend_busy` and `choose_rest_s`.
-The compiled simulator compiles this module.
+connection.py keeps a Heartbeat and calls most of these functions. The device chooses its rest with
+`extend_busy` and `choose_rest_s`. The compiled simulator compiles this module.
 """
 
 from __future__ import annotations
@@ -14,16 +15,27 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from drlctl.runtime.core.peers.link_estimate import PROBE_AFTER_S, RETEST_AFTER_S, LinkEstimate, doubt, needs_probe
+from drlctl.runtime.core.peers.link_estimate import (
+    PROBE_AFTER_S,
+    RETEST_AFTER_S,
+    LinkEstimate,
+    doubt,
+    needs_probe,
+)
 from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
 QUIET_PERIODS, HURRIED = 2, 4
-"""After a silence of QUIET_PERIODS periods, pings are sent HURRIED times as often. Each gives TCP a reason to repeat a lost packet."""
+"""After a silence of QUIET_PERIODS periods, pings are sent HURRIED times as often.
+
+Each gives TCP a reason to repeat a lost packet.
+"""
 BUSY_REQUESTS = 4.0
-"""A device is busy while it has more requests than this in half of `idle_after_s`, as an exponential average."""
+"""A device is busy while it has more requests than this in half of `idle_after_s`, as an
+exponential average.
+"""
 PINGS_PER_PROBE = 5
-"""Pings per probe while the connection rests.  A probe takes about as many bytes as these pings."""
+"""Pings per probe while the connection rests. A probe takes about as many bytes as these pings."""
 
 
 @dataclass(slots=True)
@@ -38,7 +50,10 @@ class Heartbeat:
     """When the peer is lost unless something arrives."""
     next_ping_at_s: float = 0.0
     rest_s: float = 0.0
-    """The time between two pings during a rest; 0 without a rest, and infinite for an idle device."""
+    """The time between two pings during a rest.
+
+    It is 0 without a rest, and infinite for an idle device.
+    """
     is_unconfirmed: bool = False
     """Whether no message has arrived since the device was idle."""
     num_since_probe: int = 0
@@ -46,7 +61,10 @@ class Heartbeat:
 
 
 def find_next_multiple(period_s: float, at_s: float) -> float:
-    """The first multiple of a period after `at_s`. An idle device sends all its messages then, so that its radio starts only once."""
+    """The first multiple of a period after `at_s`.
+
+    An idle device sends all its messages then, so that its radio starts only once.
+    """
     return (at_s // period_s + 1) * period_s
 
 
@@ -69,9 +87,14 @@ def is_silent(beat: Heartbeat, at_s: float) -> bool:
 
 def on_ping(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A ping that was due is sent."""
-    # During a rest, silence counts only from a ping on. A radio that has paused needs time to start.
+    # During a rest, silence counts only from a ping on. A radio that has paused needs time to
+    # start.
     if beat.is_reachable and beat.lost_at_s == math.inf:
-        beat.lost_at_s = at_s + compute_patience_s(beat, link) + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
+        beat.lost_at_s = (
+            at_s
+            + compute_patience_s(beat, link)
+            + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
+        )
     if beat.rest_s >= IDLE_PERIOD_S:
         beat.next_ping_at_s = find_next_multiple(max(IDLE_PERIOD_S, beat.period_s), at_s)
     elif beat.rest_s:
@@ -88,7 +111,11 @@ def on_progress(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A message has arrived, or a large one moves."""
     beat.is_reachable = True
     beat.heard_at_s = at_s
-    beat.lost_at_s = math.inf if beat.rest_s or beat.period_s >= beat.timeout_s else at_s + beat.timeout_s + 4 * link.deviation_s
+    beat.lost_at_s = (
+        math.inf
+        if beat.rest_s or beat.period_s >= beat.timeout_s
+        else at_s + beat.timeout_s + 4 * link.deviation_s
+    )
 
 
 def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
@@ -101,8 +128,11 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
 def take_probe(beat: Heartbeat, link: LinkEstimate, num_others: int, at_s: float) -> bool:
     """Whether a probe follows this ping on an empty link."""
     beat.num_since_probe += 1
-    # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An idle device never probes.
-    is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(1.0, beat.rest_s / IDLE_PERIOD_S)
+    # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An
+    # idle device never probes.
+    is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(
+        1.0, beat.rest_s / IDLE_PERIOD_S
+    )
     if is_early or not (beat.is_reachable and needs_probe(link, num_others, at_s)):
         return False
     beat.num_since_probe = 0
@@ -110,24 +140,37 @@ def take_probe(beat: Heartbeat, link: LinkEstimate, num_others: int, at_s: float
 
 
 def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """The time until which a device counts as busy after one more request.  `busy_until_s` is infinite before its first request."""
+    """The time until which a device counts as busy after one more request.
+
+    `busy_until_s` is infinite before its first request.
+    """
     memory_s = idle_after_s / 2
     if busy_until_s == math.inf:
         return at_s + memory_s
-    # the fading count of requests is BUSY_REQUESTS * exp((busy_until_s - at_s) / memory_s); add 1, and solve for the new time
-    return at_s + memory_s * math.log(math.exp((busy_until_s - at_s) / memory_s) + 1 / BUSY_REQUESTS)
+    # the fading count of requests is BUSY_REQUESTS * exp((busy_until_s - at_s) / memory_s); add 1,
+    # and solve for the new time
+    return at_s + memory_s * math.log(
+        math.exp((busy_until_s - at_s) / memory_s) + 1 / BUSY_REQUESTS
+    )
 
 
 def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """Time between pings for a device that is not idle: about four gaps between requests, or 0 (no rest) while it is busy."""
+    """Time between pings for a device that is not idle: about four gaps between requests, or 0 (no
+    rest) while it is busy.
+    """
     if at_s <= busy_until_s:
         return 0.0
-    # The exponential is 1 / count, at most 1, with the fading count of `extend_busy`. A gap is idle_after_s / 2 / count.
-    return 2 * idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
+    # The exponential is 1 / count, at most 1, with the fading count of `extend_busy`. A gap is
+    # idle_after_s / 2 / count.
+    return (
+        2
+        * idle_after_s
+        * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
+    )
 
 
 def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) -> bool:
-    """Change the time between two pings.  Returns whether the device was idle until now."""
+    """Change the time between two pings. Returns whether the device was idle until now."""
     wakes = rest_s < beat.rest_s == math.inf
     if wakes:
         _wake(beat, link, at_s)
@@ -140,7 +183,11 @@ def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) ->
 
 
 def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
-    """Ping at once. The last rate estimate is kept as the best guess, with its age capped at the point where a probe is due."""
+    """Ping at once.
+
+    The last rate estimate is kept as the best guess, with its age capped at the point where a probe
+    is due.
+    """
     beat.next_ping_at_s = at_s
     link.is_current = False
     if link.measured_at_s > -math.inf:
@@ -158,9 +205,12 @@ def hurry(beat: Heartbeat, at_s: float) -> None:
 
 
 def retest(beat: Heartbeat, link: LinkEstimate, backlog_s: float, at_s: float) -> None:
-    """A request has missed its deadline while the route was unused. Ping if that may be due to an old estimate.
+    """A request has missed its deadline while the route was unused.
 
-    `backlog_s` is what the peer has last reported. Just after a stall, it is as long as the stall, but it drains at once.
+    Ping if that may be due to an old estimate.
+
+    `backlog_s` is what the peer has last reported. Just after a stall, it is as long as the stall,
+    but it drains at once.
     """
     if not beat.is_reachable:
         return

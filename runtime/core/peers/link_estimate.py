@@ -1,12 +1,15 @@
-"""Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
+"""Estimates of a link's delay and of its rates up and down, from the times of pings,
+acknowledgements and answers.
 
-The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
-There are three round trips. `2 * delay_s` serves the estimates here. `round_trip_s` gives the deviation for the heartbeat.
-`filter.round_trip_s` is subtracted from an acknowledgement's time, which leaves the sending time.
+The delay is half the shortest recent round trip. The rate comes from many acknowledgements
+(runtime/transport/rate_filter.py). There are three round trips. `2 * delay_s` serves the estimates
+here. `round_trip_s` gives the deviation for the heartbeat. `filter.round_trip_s` is subtracted from
+an acknowledgement's time, which leaves the sending time.
 
-connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_response`
-for the rate down. The `estimate_*_s` functions serve admission control. Those for sending are optimistic, so that doubt refuses no request.
-The compiled simulator compiles this module.
+connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay,
+`on_ack` for the rate up, and `on_response` for the rate down. The `estimate_*_s` functions serve
+admission control. Those for sending are optimistic, so that doubt refuses no request. The compiled
+simulator compiles this module.
 """
 
 from __future__ import annotations
@@ -18,16 +21,27 @@ from dataclasses import dataclass, field
 from drlctl.runtime.core.admission import CURRENT_S
 from drlctl.runtime.core.latency import LEAD_S
 from drlctl.runtime.core.peers.congestion import Congestion, add_link_time, forget_congestion
-from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample, estimate_noise_s
+from drlctl.runtime.transport.rate_filter import (
+    SHORTEST_S,
+    RateFilter,
+    add_ping,
+    add_sample,
+    estimate_noise_s,
+)
 
 PROBE_BYTES = 4096
-"""Size of a probe, which is sent only to measure the rate. One or two packets tell little. A payload of this size or more is large."""
+"""Size of a probe, which is sent only to measure the rate.
+
+One or two packets tell little. A payload of this size or more is large.
+"""
 RETEST_AFTER_S, RETEST_FACTOR = 0.1, 2.0
 """A slow transfer is a reason to avoid the link for this time, plus this multiple of its own."""
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
 CONFIRM_AFTER_S = 0.25
-"""Replaces PROBE_AFTER_S after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
+"""Replaces PROBE_AFTER_S after a sudden drop of the rate, because policies avoid a link for as long
+as it seems slow.
+"""
 UNKNOWN_RATE_BYTES_PER_S = 1e6
 """Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
 UNKNOWN_AGE_S = 1e3
@@ -38,13 +52,20 @@ EMPTY_FACTOR = 1.25
 JITTER_S = 0.05
 """A small payload can take this long on a fast link, so that is no reason for a probe."""
 PACKET_BYTES, SCHEDULING_S = 1500, 0.1
-"""A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas), which says nothing of the rate."""
+"""A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas),
+which says nothing of the rate.
+"""
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
 RESPONSE_LASTS = 20.0
-"""A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times. Then a request may try a slow link again."""
+"""A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times.
+
+Then a request may try a slow link again.
+"""
 CLOCK_DRIFT = 5e-4
-"""Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP (RFC 5905)."""
+"""Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP
+(RFC 5905).
+"""
 MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
 """Weights of a new time. Source: RFC 6298, 2011, section 2."""
 
@@ -56,7 +77,9 @@ class Transfer:
     num_bytes: int = 0
     sent_at_s: float = 0.0
     reply_at_s: float = 0.0
-    """For Work, whose acknowledgement is delayed: when the next message with a receipt is expected. 0 for other payloads."""
+    """For Work, whose acknowledgement is delayed: when the next message with a receipt is expected.
+    0 for other payloads.
+    """
     budget_s: float = 0.0
     """For Work that can be on time: its deadline, minus the time that it needs on machines."""
     num_in_flight: int = 0
@@ -71,9 +94,14 @@ class LinkEstimate:
     """The rate up, as `filter` estimated it at `measured_at_s`."""
     measured_at_s: float = -math.inf
     is_current: bool = False
-    """False while the rate must be measured again: in a new episode, after a pause and after an outage."""
+    """False while the rate must be measured again: in a new episode, after a pause and after an
+    outage.
+    """
     has_dropped: bool = False
-    """Whether the rate seems to have dropped: a payload took more than twice as long as expected. One lost packet can cause that."""
+    """Whether the rate seems to have dropped: a payload took more than twice as long as expected.
+
+    One lost packet can cause that.
+    """
     filter: RateFilter = field(default_factory=RateFilter)
 
     has_pinged: bool = False
@@ -88,7 +116,8 @@ class LinkEstimate:
     last_bytes: float = 1.0
     """Size of the last acknowledged payload."""
     last_s: float = 0.0
-    """Its sending time: at the filter's rate if it was a sample for the filter, else as measured."""
+    """Its sending time: at the filter's rate if it was a sample for the filter, else as measured.
+    """
     large_at_s: float = -math.inf
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
@@ -114,13 +143,19 @@ class LinkEstimate:
 
 
 def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: float) -> float:
-    """When a message of this size would have arrived if it were empty. `clock_s`: the peer's clock when it sent the message."""
-    link.clock_offset_s = min(at_s - clock_s, link.clock_offset_s + CLOCK_DRIFT * (at_s - link.clock_read_at_s))
+    """When a message of this size would have arrived if it were empty.
+
+    `clock_s`: the peer's clock when it sent the message.
+    """
+    link.clock_offset_s = min(
+        at_s - clock_s, link.clock_offset_s + CLOCK_DRIFT * (at_s - link.clock_read_at_s)
+    )
     link.clock_read_at_s = at_s
     empty_at_s = min(at_s, max(0.0, clock_s + link.clock_offset_s))
     may_have_queued = at_s - link.answered_at_s < CURRENT_S
     if num_bytes < PROBE_BYTES and not may_have_queued:
         empty_at_s = at_s
+
     link.down_s = at_s - empty_at_s
     link.mean_down_s += MEAN_SMOOTHING * (link.down_s - link.mean_down_s)
     return empty_at_s
@@ -129,14 +164,22 @@ def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: flo
 def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     """Measure the rate with the acknowledgement of a payload.
 
-    The payload's last byte left one round trip ago. Its first byte left at `sent_at_s`, or after the payloads before it.
-    For a delayed acknowledgement, `at_s` is when an immediate one would have come. It is useless if a later payload was measured first.
+    The payload's last byte left one round trip ago. Its first byte left at `sent_at_s`, or after
+    the payloads before it. For a delayed acknowledgement, `at_s` is when an immediate one would
+    have come. It is useless if a later payload was measured first.
     """
     if at_s < link.acknowledged_at_s:
         return
     if transfer.num_in_flight:
         link_s = at_s - transfer.sent_at_s + link.down_s
-        add_link_time(link.congestion, link_s, transfer.budget_s, estimate_extra_delay_s(link), transfer.num_in_flight, at_s)
+        add_link_time(
+            link.congestion,
+            link_s,
+            transfer.budget_s,
+            estimate_extra_delay_s(link),
+            transfer.num_in_flight,
+            at_s,
+        )
 
     left_at_s = at_s - link.filter.round_trip_s
     sending_s = left_at_s - max(transfer.sent_at_s, link.busy_until_s)
@@ -144,21 +187,31 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.acknowledged_at_s = at_s
     link.last_bytes = transfer.num_bytes
     is_large = transfer.num_bytes >= PROBE_BYTES
-    is_noise = transfer.num_bytes <= PACKET_BYTES and transfer.num_bytes / link.rate_bytes_per_s < sending_s < SCHEDULING_S
+    is_noise = (
+        transfer.num_bytes <= PACKET_BYTES
+        and transfer.num_bytes / link.rate_bytes_per_s < sending_s < SCHEDULING_S
+    )
     lasts_s = math.inf if is_noise else LARGE_LASTS_S
     if is_large:
         link.large_at_s = at_s
-    elif at_s - link.large_at_s < lasts_s:  # a small payload tells little about the rate, but can call for a probe
-        link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
+    # A small payload tells little about the rate, but can call for a probe.
+    elif at_s - link.large_at_s < lasts_s:
+        link.has_dropped = link.has_dropped or sending_s > max(
+            2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S
+        )
         link.last_s = max(sending_s, SHORTEST_S)
         return
 
-    # Compare the payload's time at the filter's rate before and after this sample. Before the first sample, that time is 0.
+    # Compare the payload's time at the filter's rate before and after this sample. Before the first
+    # sample, that time is 0.
     expected_s = transfer.num_bytes * link.filter.s_per_byte
     add_sample(link.filter, float(transfer.num_bytes), sending_s, at_s)
     link.last_s = transfer.num_bytes * link.filter.s_per_byte
-    # The filter holds back a slow sample that may be due to a lost packet. Then only the measured time shows the drop.
-    link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
+    # The filter holds back a slow sample that may be due to a lost packet. Then only the measured
+    # time shows the drop.
+    link.has_dropped = (
+        0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
+    )
     link.last_s = min(link.last_s, expected_s or math.inf)  # it may have waited for another sender
     link.rate_bytes_per_s = 1 / link.filter.s_per_byte
     link.measured_at_s = at_s
@@ -167,7 +220,9 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
 
 
 def on_response(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
-    """Measure the way down with a large response. One of under half the recent size is ignored, and one of twice that size starts anew.
+    """Measure the way down with a large response.
+
+    One of under half the recent size is ignored, and one of twice that size starts anew.
 
     An empty response would have come at `empty_at_s`. The rest is jitter and sending time.
     """
@@ -176,6 +231,7 @@ def on_response(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: f
     is_known = get_recent_response_s(link, at_s) > 0
     if is_known and 2 * num_bytes < link.response_bytes:
         return
+
     weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.response_bytes else 1.0
     # A response cannot use the link before the previous one has arrived.
     began_at_s = max(empty_at_s + _estimate_jitter_s(link), link.answered_at_s)
@@ -202,13 +258,20 @@ def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
         link.has_pinged = True
         link.round_trip_s = round_trip_s
         link.delay_s = round_trip_s / 2
-    if round_trip_s < EMPTY_FACTOR * 2 * link.delay_s:  # the queue that a pause should drain has gone
+
+    # The queue that a pause should drain has gone.
+    if round_trip_s < EMPTY_FACTOR * 2 * link.delay_s:
         link.congestion.paused_until_s = -math.inf
-    # The delay falls at once, and rises slowly. A ping behind a payload shows a queue, not a longer way.
+
+    # The delay falls at once, and rises slowly. A ping behind a payload shows a queue, not a longer
+    # way.
     link.delay_s = min(round_trip_s / 2, link.delay_s)
     if was_alone:
         link.delay_s += DELAY_MEMORY * (round_trip_s / 2 - link.delay_s)
-    link.deviation_s += DEVIATION_SMOOTHING * (abs(round_trip_s - link.round_trip_s) - link.deviation_s)
+
+    link.deviation_s += DEVIATION_SMOOTHING * (
+        abs(round_trip_s - link.round_trip_s) - link.deviation_s
+    )
     link.round_trip_s += MEAN_SMOOTHING * (round_trip_s - link.round_trip_s)
 
 
@@ -222,7 +285,10 @@ def forget_rate(link: LinkEstimate) -> None:
 
 
 def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
-    """Copy the estimates that come from payloads to another connection over the same link. It keeps its own round-trip times."""
+    """Copy the estimates that come from payloads to another connection over the same link.
+
+    It keeps its own round-trip times.
+    """
     target.rate_bytes_per_s = source.rate_bytes_per_s
     target.measured_at_s = source.measured_at_s
     target.is_current = source.is_current
@@ -239,13 +305,18 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
 
 
 def doubt_downlink(link: LinkEstimate, at_s: float) -> None:
-    """Only a large response can measure the downlink, so an old estimate improves until one is tried."""
+    """Only a large response can measure the downlink, so an old estimate improves until one is
+    tried.
+    """
     if _is_outdated(link.response_s, link.answered_at_s, at_s):
         link.response_s /= 2
 
 
 def doubt(link: LinkEstimate, at_s: float) -> bool:
-    """Distrust the rates that no recent transfer confirms. Returns whether a probe has become due."""
+    """Distrust the rates that no recent transfer confirms.
+
+    Returns whether a probe has become due.
+    """
     doubt_downlink(link, at_s)
     is_due = link.is_current and _is_outdated(link.last_s, link.acknowledged_at_s, at_s)
     if is_due:
@@ -258,11 +329,16 @@ def _is_outdated(took_s: float, measured_at_s: float, at_s: float) -> bool:
 
 
 def needs_probe(link: LinkEstimate, num_others: int, at_s: float) -> bool:
-    """Whether the rate should be measured again. Devices that may share a congested link take turns."""
+    """Whether the rate should be measured again.
+
+    Devices that may share a congested link take turns.
+    """
     turn_s = min(num_others * RETEST_AFTER_S, PROBE_AFTER_S / 2)
     if link.congestion.window < math.inf and compute_age_s(link, at_s) < turn_s:
         return False
-    return not link.is_current or compute_age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
+    return not link.is_current or compute_age_s(link, at_s) > (
+        CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S
+    )
 
 
 # ---------------------------------------------------------------- expectations
@@ -285,12 +361,14 @@ def get_recent_response_s(link: LinkEstimate, at_s: float) -> float:
 def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
     """Least seconds to send a payload; 0 without a recent acknowledgement.
 
-    It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
+    It scales the last payload's time by the size. A round trip and the jitter in that time do not
+    grow for a larger payload.
     """
     if _is_outdated(link.last_s, link.acknowledged_at_s, at_s):
         return 0.0
     share = num_bytes / link.last_bytes
-    # `growing_s` is the part of the last time that surely grows with the size. A payload of up to two probes shows none.
+    # `growing_s` is the part of the last time that surely grows with the size. A payload of up to
+    # two probes shows none.
     if link.last_bytes > 2 * PROBE_BYTES:
         growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S)
     else:
@@ -302,17 +380,28 @@ def estimate_until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_
     """Least seconds until these payloads have left."""
     free_at_s = link.busy_until_s
     for transfer in transfers:
-        free_at_s = max(free_at_s, transfer.sent_at_s) + estimate_sending_s(link, transfer.num_bytes, at_s)
+        free_at_s = max(free_at_s, transfer.sent_at_s) + estimate_sending_s(
+            link, transfer.num_bytes, at_s
+        )
     return max(0.0, free_at_s - at_s)
 
 
-def estimate_until_ack_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float) -> float:
+def estimate_until_ack_s(
+    link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float
+) -> float:
     """Least seconds until the acknowledgement of a payload that is sent now, behind these."""
-    return estimate_until_sent_s(link, transfers, at_s) + estimate_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
+    return (
+        estimate_until_sent_s(link, transfers, at_s)
+        + estimate_sending_s(link, num_bytes, at_s)
+        + 2 * link.delay_s
+    )
 
 
 def compute_lead_s(link: LinkEstimate) -> float:
-    """The backlog that a device may put on its uplink. Jitter blurs the rate, so it calls for more."""
+    """The backlog that a device may put on its uplink.
+
+    Jitter blurs the rate, so it calls for more.
+    """
     return LEAD_S + estimate_extra_delay_s(link)
 
 
@@ -326,7 +415,9 @@ def _estimate_jitter_s(link: LinkEstimate) -> float:
     return min(estimate_noise_s(link.filter), link.delay_s / 2)
 
 
-def convert_deadline_s(link: LinkEstimate, due_at_s: float, response_s: float, slack_s: float) -> float:
+def convert_deadline_s(
+    link: LinkEstimate, due_at_s: float, response_s: float, slack_s: float
+) -> float:
     """When the peer must send a response, on its own clock. It is -inf before the first receipt.
 
     The offset between the clocks includes the delay back. The reserve for the downlink is at most
@@ -336,10 +427,13 @@ def convert_deadline_s(link: LinkEstimate, due_at_s: float, response_s: float, s
     return due_at_s - link.clock_offset_s - reserve_s
 
 
-def expect_queue(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> tuple[float, float]:
+def expect_queue(
+    link: LinkEstimate, transfers: Iterable[Transfer], at_s: float
+) -> tuple[float, float]:
     """The bytes of these payloads that have not left yet, and how late the next acknowledgement is.
 
-    Work is assumed to leave at the estimated rate. Other payloads count in full, because they are acknowledged at once.
+    Work is assumed to leave at the estimated rate. Other payloads count in full, because they are
+    acknowledged at once.
     """
     free_at_s = link.busy_until_s
     reply_at_s = math.inf

@@ -1,8 +1,8 @@
 """The table of peers: the nodes to which this one may send work.
 
-A device's peers are its edges. One of them is its home edge, the upstream node. It keeps the others ready (edge_choice.py), or uses them as
-further routes (runtime/core/routes.py).
-An edge's only peer is the cloud. The cloud has none.
+A device's peers are its edges. One of them is its home edge, the upstream node. It keeps the others
+ready (edge_choice.py), or uses them as further routes (runtime/core/routes.py). An edge's only peer
+is the cloud. The cloud has none.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ MAX_ABANDONED = 4096
 
 
 class RouteLoad(msgspec.Struct):
-    """The expected backlogs of a route's servers, and what this node's unfinished attempts need of them."""
+    """The expected backlogs of a route's servers, and what this node's unfinished attempts need of
+    them.
+    """
 
     edge_s: float = 0.0
     cloud_s: float = 0.0
@@ -56,19 +58,28 @@ class Peer:
     """What a node knows about one peer."""
 
     connection: Connection
-    """Whether it is reachable, the speed of its link, and its latest reports: backlog, slowdown and versions of models."""
+    """Whether it is reachable, the speed of its link, and its latest reports: backlog, slowdown and
+    versions of models.
+    """
     attempts: dict[int, Attempt] = field(default_factory=dict)
-    """The unfinished attempts that it has, or will get after this node's own stages, by local id. Each holds a share of its credits."""
+    """The unfinished attempts that it has, or will get after this node's own stages, by local id.
+
+    Each holds a share of its credits.
+    """
     abandoned: dict[int, int] = field(default_factory=dict)
     """Local id -> how often this node has stopped waiting for a request with it.
 
-    Clients may use an id again. So a request carries this count as its `attempt`, and a late reply with an older count is ignored.
+    Clients may use an id again. So a request carries this count as its `attempt`, and a late reply
+    with an older count is ignored.
     """
     breakers: Breakers = field(default_factory=Breakers)
     """The circuit breakers, with which a device avoids a failing tier on this route for a while."""
 
     is_trusted: bool = True
-    """Whether a device may connect to this edge. The following fields are also those of a device's edges."""
+    """Whether a device may connect to this edge.
+
+    The following fields are also those of a device's edges.
+    """
     is_open: bool = False
     """Whether there is a connection. With keys, both sides have then proved theirs."""
     offer: Offer | None = None
@@ -87,7 +98,9 @@ class Peer:
     name: bytes = field(init=False)
     """Its address, which identifies it in `Peers.by_name` and `Attempt.route`."""
     label: str = field(init=False)
-    """The name of the peer's route: the name in its offer, or its address if that name is unknown or ambiguous."""
+    """The name of the peer's route: the name in its offer, or its address if that name is unknown
+    or ambiguous.
+    """
 
     def __post_init__(self) -> None:
         self.name = self.connection.name
@@ -101,17 +114,24 @@ class Peer:
         return (self.offer.moved_to or "").encode()
 
     def expect_load(self, request: Request, at_s: float) -> RouteLoad:
-        """The servers' last reports, plus the attempts that those cannot contain, minus the work done since, as a request finds them."""
+        """The servers' last reports, plus the attempts that those cannot contain, minus the work
+        done since, as a request finds them.
+        """
         up = self.connection
         load = RouteLoad()
         edge = up.servers.get("edge")
         cloud = up.servers.get("cloud")
         edge_free_at_s = cloud_free_at_s = cloud_at_s = patient_edge_s = patient_cloud_s = 0.0
         if edge is not None:
-            edge_free_at_s = contention.expect_free_at_s(edge.backlog_s, up.reported_at_s, up.others_load, at_s)
+            edge_free_at_s = contention.expect_free_at_s(
+                edge.backlog_s, up.reported_at_s, up.others_load, at_s
+            )
         if cloud is not None:
             cloud_at_s = up.date_report(cloud)
-            cloud_free_at_s = contention.expect_free_at_s(cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s)
+            cloud_free_at_s = contention.expect_free_at_s(
+                cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s
+            )
+
         downlink_free_at_s = up.estimate.answered_at_s
         for attempt in self.attempts.values():
             if attempt.request.is_late:
@@ -120,10 +140,15 @@ class Peer:
             if request.overtakes(attempt.request):
                 patient_edge_s = max(patient_edge_s, estimate.edge_load_s)
                 patient_cloud_s = max(patient_cloud_s, estimate.cloud_load_s)
-                edge_free_at_s -= estimate.edge_load_s * (attempt.acknowledged_at_s <= up.reported_at_s)
+                edge_free_at_s -= estimate.edge_load_s * (
+                    attempt.acknowledged_at_s <= up.reported_at_s
+                )
                 cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
                 continue
-            downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
+
+            downlink_free_at_s = (
+                max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
+            )
             there_at_s = min(estimate.arrives_at_s, at_s)
             if attempt.plan.has_stages[EDGE]:
                 load.num_on_edge += 1
@@ -136,19 +161,28 @@ class Peer:
                 load.wan_bytes += estimate.wan_bytes
                 if attempt.acknowledged_at_s > cloud_at_s:
                     cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
-        # A patient job may be running. The request waits for it for at most half of its time, so on average for a quarter.
+
+        # A patient job may be running. The request waits for it for at most half of its time, so on
+        # average for a quarter.
         load.edge_s = max(min(patient_edge_s, request.deadline_s / 4), edge_free_at_s - at_s)
         load.cloud_s = max(min(patient_cloud_s, request.deadline_s / 4), cloud_free_at_s - at_s)
         load.downlink_s = max(0.0, downlink_free_at_s - at_s)
         return load
 
-    def send(self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float) -> Send:
-        """Send the peer the rest of an attempt, from `stage` on. `round_trip_s`: its least time on the link, there and back."""
+    def send(
+        self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float
+    ) -> Send:
+        """Send the peer the rest of an attempt, from `stage` on.
+
+        `round_trip_s`: its least time on the link, there and back.
+        """
         request = attempt.request
         left_s = request.due_at_s - at_s - round_trip_s
         estimate = attempt.estimate
         slack_s = left_s - estimate.upstream_s
-        due_at_s = link_estimate.convert_deadline_s(self.connection.estimate, request.due_at_s, estimate.response_s, slack_s)
+        due_at_s = link_estimate.convert_deadline_s(
+            self.connection.estimate, request.due_at_s, estimate.response_s, slack_s
+        )
         work = Work(
             request_id=extract_request_id(request.request_id),
             client=extract_client(request.request_id),
@@ -174,6 +208,7 @@ class Peer:
         if not request.is_late:
             budget_s = request.deadline_s - attempt.estimate.local_s - attempt.estimate.upstream_s
             self.connection.watch_congestion(request.request_id, budget_s, len(self.attempts))
+
         self.num_sent += 1
         attempt.state = "upstream"
         attempt.sent_at_s = at_s
@@ -182,21 +217,39 @@ class Peer:
         return send
 
     def match_reply(self, reply: Result | Failure, num_bytes: int, at_s: float) -> Attempt | None:
-        """Take in a reply's receipt, and return its attempt's credit. Returns the attempt; None if that has ended."""
+        """Take in a reply's receipt, and return its attempt's credit.
+
+        Returns the attempt; None if that has ended.
+        """
         if reply.receipt is not None:
-            link_estimate.on_response(self.connection.estimate, num_bytes, self._on_receipt(reply.receipt, num_bytes, at_s), at_s)
+            link_estimate.on_response(
+                self.connection.estimate,
+                num_bytes,
+                self._on_receipt(reply.receipt, num_bytes, at_s),
+                at_s,
+            )
+
         request_id = make_local_id(reply.client, reply.request_id)
         attempt = self.attempts.get(request_id)
-        if attempt is None or attempt.state != "upstream" or reply.attempt != self.abandoned.get(request_id, 0):
+        if (
+            attempt is None
+            or attempt.state != "upstream"
+            or reply.attempt != self.abandoned.get(request_id, 0)
+        ):
             return None
-        if attempt.acknowledged_at_s == math.inf:  # a server that has had no ping yet sends no receipts
+
+        # A server that has had no ping yet sends no receipts.
+        if attempt.acknowledged_at_s == math.inf:
             self.connection.forget(request_id)
+
         attempt.answered_at_s = at_s
         self._note_end(attempt, at_s, has_response=isinstance(reply, Result))
         return self.attempts.pop(request_id)
 
     def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
-        """Measure the error of an attempt's estimate. Without a response, that is only a lower bound.
+        """Measure the error of an attempt's estimate.
+
+        Without a response, that is only a lower bound.
 
         An outage does not count, or the requests that have waited through it would seem too risky.
         """
@@ -215,8 +268,12 @@ class Peer:
         self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
         if len(self.abandoned) > MAX_ABANDONED:
             del self.abandoned[next(iter(self.abandoned))]
-        heartbeat.hurry(self.connection.heartbeat, at_s)  # only a Pong will now acknowledge the Work, and correct the backlog
-        return self.connection.send_control(Cancel(request_id=extract_request_id(request_id), client=extract_client(request_id)))
+
+        # Only a Pong will now acknowledge the Work, and correct the backlog.
+        heartbeat.hurry(self.connection.heartbeat, at_s)
+        return self.connection.send_control(
+            Cancel(request_id=extract_request_id(request_id), client=extract_client(request_id))
+        )
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """A report arrived. True if it answers a probe."""
@@ -248,10 +305,16 @@ class Peers:
         self.active = self.routes.copy()
         """The peers that get heartbeats: all routes, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
-        """Address -> peer, for all known peers. On a device, edge_choice.py adds the edges that are not in use."""
+        """Address -> peer, for all known peers.
+
+        On a device, edge_choice.py adds the edges that are not in use.
+        """
 
     def find(self, route: bytes | None) -> Peer | None:
-        """The first server of a route. That is `upstream` for None, and for a route that was given up."""
+        """The first server of a route.
+
+        That is `upstream` for None, and for a route that was given up.
+        """
         for peer in self.further:
             if peer.connection.name == route:
                 return peer

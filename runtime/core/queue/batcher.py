@@ -1,7 +1,8 @@
 """Forms batches from the waiting jobs, and decides how long to wait for more.
 
 The job whose turn it is leads the batch. Jobs for the same segment join it in the queue's order, as
-long as none of them misses its deadline, and no other tenant waits more than `max_stretch_s` longer.
+long as none of them misses its deadline, and no other tenant waits more than `max_stretch_s`
+longer.
 
 Sources: Crankshaw et al., Clipper, NSDI 2017, section 4.3 (batches as large as the latency bound
 allows, and delayed batching). Shen et al., Nexus, SOSP 2019 (early drop).
@@ -48,8 +49,11 @@ def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd
     return joined[:size]
 
 
-def is_holding_back(batch: Sequence[Waiting], waiting: Sequence[Waiting], end_of: EstimateEnd) -> bool:
-    """Whether a batch is so small that the jobs behind it cannot all follow on time in the next one.
+def is_holding_back(
+    batch: Sequence[Waiting], waiting: Sequence[Waiting], end_of: EstimateEnd
+) -> bool:
+    """Whether a batch is so small that the jobs behind it cannot all follow on time in the next
+    one.
 
     In overload, the oldest job would otherwise keep every batch small, and so the throughput low.
     """

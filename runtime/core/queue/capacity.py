@@ -26,13 +26,18 @@ from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
 
 HEADROOM = 2
 """Workers for each job that the machine computes at full speed. The second one prepares its input
-meanwhile, and shows whether there is room for more. Source: BBR's cwnd_gain, Cardwell et al., 2016."""
+meanwhile, and shows whether there is room for more. Source: BBR's cwnd_gain, Cardwell et al., 2016.
+"""
 RETEST_S, RETEST_JOBS = 2.0, 40
 """A node that seems crowded runs one job alone after this time, and after this many job durations
-for each parallel job. That tells a slow machine from a crowded one, at about 2 % of its capacity."""
+for each parallel job. That tells a slow machine from a crowded one, at about 2 % of its capacity.
+"""
 CROWDED_FACTOR = 1.5
 STALL_FACTOR = 2.0
-"""A stall delays all running jobs. Of those that take this many times too long, only the first counts."""
+"""A stall delays all running jobs.
+
+Of those that take this many times too long, only the first counts.
+"""
 PRESSURE_STEP, PRESSURE_MEMORY_S = 0.15, 20.0
 """Each shed request adds this much to the pressure, which fades with this time constant."""
 UNMEASURED = Speed()
@@ -47,7 +52,10 @@ class Capacity:
     def __init__(self, max_workers: int = 1, provider: str = CPU, *, is_fixed: bool = True) -> None:
         self.provider = provider
         self.is_cpu = provider == CPU
-        """Whether jobs share the machine evenly, and can be preempted. Otherwise they take turns."""
+        """Whether jobs share the machine evenly, and can be preempted.
+
+        Otherwise they take turns.
+        """
         self.is_fixed = is_fixed
         self.max_workers = max_workers
         self.num_workers = max_workers if self.is_cpu else min(HEADROOM, max_workers)
@@ -58,7 +66,9 @@ class Capacity:
         self.fixed_fraction = 0.0
         """The share of a request's time that a batch pays only once."""
         self.decoding_s = 0.0
-        """The time in which the CPU prepares a job's input, while an accelerator is free for others."""
+        """The time in which the CPU prepares a job's input, while an accelerator is free for
+        others.
+        """
         self.computing_share = 1.0
         """The share of a job's time that remains."""
         self._lone_slowdown = 1.0
@@ -86,7 +96,8 @@ class Capacity:
     def assume(self, speed: Speed) -> None:
         """Take in a speed that the node has measured over a longer time."""
         if self.is_cpu and self.speed is UNMEASURED and self.max_workers > 1:
-            # Until jobs have overlapped, expect that they lose their threads when all cores are busy.
+            # Until jobs have overlapped, expect that they lose their threads when all cores are
+            # busy.
             self.serial_fraction = min(max(0.0, speed.speedup - 1) / (self.max_workers - 1), 1.0)
         self.speed = speed
         self.slowdown.assume(speed.slowdown)
@@ -103,13 +114,20 @@ class Capacity:
     def add_lone(self, took_s: float, work_s: float, at_s: float) -> None:
         """Learn from a job that had the machine to itself."""
         self.slowdown.add(took_s, work_s, at_s)
-        self._lone_slowdown = min(took_s / work_s, self.slowdown.last, (1 + SMOOTHING) * self._lone_slowdown)
-        self._retest_at_s = at_s + max(RETEST_S, RETEST_JOBS * self.parallelism * self.slowdown.last * work_s)
+        self._lone_slowdown = min(
+            took_s / work_s, self.slowdown.last, (1 + SMOOTHING) * self._lone_slowdown
+        )
+        self._retest_at_s = at_s + max(
+            RETEST_S, RETEST_JOBS * self.parallelism * self.slowdown.last * work_s
+        )
 
-    def add_overlapping(self, took_s: float, work_s: float, competing_s: float, at_s: float) -> None:
+    def add_overlapping(
+        self, took_s: float, work_s: float, competing_s: float, at_s: float
+    ) -> None:
         """Learn from a job that started beside `competing_s` seconds of other work.
 
-        The update is a normalised least-mean-squares step. Its error is clipped, because hosts stall.
+        The update is a normalised least-mean-squares step. Its error is clipped, because hosts
+        stall.
         """
         alone_s = self.slowdown.estimate(at_s) * work_s
         expected_s = alone_s + self.serial_fraction * competing_s
@@ -124,10 +142,12 @@ class Capacity:
         step = SMOOTHING * error_s * competing_s / scale
         fraction = self.serial_fraction + step
 
-        # The slowdown takes the errors that no amount of waiting explains. Fast jobs first take back
-        # what slow ones have added to it. Otherwise noise alone would keep raising the slowdown, and a
-        # serial accelerator would look like a slow parallel one.
-        has_excess = self.serial_fraction == 1 and self.slowdown.estimate(at_s) > self._lone_slowdown
+        # The slowdown takes the errors that no amount of waiting explains. Fast jobs first take
+        # back what slow ones have added to it. Otherwise noise alone would keep raising the
+        # slowdown, and a serial accelerator would look like a slow parallel one.
+        has_excess = (
+            self.serial_fraction == 1 and self.slowdown.estimate(at_s) > self._lone_slowdown
+        )
         if has_excess or not 0 <= fraction <= 1:
             self.slowdown.add(alone_s * took_s / expected_s, work_s, at_s)
         else:
@@ -148,7 +168,9 @@ class Capacity:
     def adjust_workers(self, num_running: int) -> None:
         """Drop the workers that only wait, or add one if all are in use and it may help."""
         # A job that shares the cores loses its threads, which is no reason to leave cores idle.
-        useful = HEADROOM * self.speed.speedup / max(self.serial_fraction * self.computing_share, 1e-9)
+        useful = (
+            HEADROOM * self.speed.speedup / max(self.serial_fraction * self.computing_share, 1e-9)
+        )
         tried = max(self.num_workers, num_running + 1)
         self.num_workers = min(int(useful), tried, self.max_workers)
 
@@ -214,12 +236,16 @@ class Capacities:
             capacity = Capacity(max_workers, provider, is_fixed=spec.has_fixed_times)
 
         # Until a new version is measured, any other one is a better guess than the build host.
-        speed = self._speeds.get(hosted.version) or next((each for each in self._speeds.values() if not each.absent), UNMEASURED)
+        speed = self._speeds.get(hosted.version) or next(
+            (each for each in self._speeds.values() if not each.absent), UNMEASURED
+        )
         if speed != capacity.speed and not capacity.is_fixed:
             capacity.assume(speed)
 
         batching = spec.batching
-        capacity.max_batch = 1 if provider == BACKEND else _choose_max_batch(batching.max_batch, speed)
+        capacity.max_batch = (
+            1 if provider == BACKEND else _choose_max_batch(batching.max_batch, speed)
+        )
         profiled = spec.fixed_fractions.get(hosted.key, {}).values()
         capacity.fixed_fraction = min(profiled, default=speed.fixed_fraction)
         if batching.fixed_fraction is not None:

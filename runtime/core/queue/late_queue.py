@@ -1,8 +1,8 @@
 """The waiting jobs of requests that have missed their SLO. They use only spare capacity.
 
-On a CPU, a late job takes any idle worker, because it can be preempted. An accelerator finishes what
-it was given. There a late job starts only if the requests that can be on time have the slack for it.
-A job that needs more starts on an idle machine, at a low rate, so that it does not starve.
+On a CPU, a late job takes any idle worker, because it can be preempted. An accelerator finishes
+what it was given. There a late job starts only if the requests that can be on time have the slack
+for it. A job that needs more starts on an idle machine, at a low rate, so that it does not starve.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from drlctl.runtime.core.queue.worker_pool import WorkerPool
 QUIET_S = 2.0
 """After this time without other work, late jobs have the machine to themselves."""
 SLACK_SHARE = 0.25
-"""The share of the other jobs' slack that a late job may take. They need the rest for each other."""
+"""The share of the other jobs' slack that a late job may take.
+
+They need the rest for each other.
+"""
 TRICKLE_SHARE = 0.05
 """The share of the time that longer late jobs may take, once no job has been shed for QUIET_S."""
 SLACK_RECOVERY = 0.05

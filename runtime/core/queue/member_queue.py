@@ -14,11 +14,13 @@ from drlctl.runtime.core.queue.fair_queue import FairQueue, Lane, Waiting
 from drlctl.runtime.inference.tenancy import TenancyConfig
 
 YIELD_SHARE, MAX_YIELD_S = 0.75, 0.1
-"""A job lets more urgent ones of other members pass for this share of its slack, and at most this long.
-Strict turns would make requests late even when there is capacity for all of them."""
+"""A job lets more urgent ones of other members pass for this share of its slack, and at most this
+long. Strict turns would make requests late even when there is capacity for all of them.
+"""
 OVERLOAD_SHARE, SHED_SMOOTHING = 0.1, 0.05
 """A member is in lasting overload while more than this share of its jobs are shed. The second
-number is the weight of one job in that share."""
+number is the weight of one job in that share.
+"""
 MAX_MEMBERS = 4096
 """The most members whose past service is remembered, because an edge names devices to its cloud."""
 
@@ -62,18 +64,29 @@ class MemberQueue:
             del self._backlogged[item.member]
 
     def choose_next(self, at_s: float) -> Waiting:
-        """The job whose turn it is, or a more urgent one that it can let pass. At least one must wait."""
+        """The job whose turn it is, or a more urgent one that it can let pass.
+
+        At least one must wait.
+        """
         shares = self._backlogged.values()
         entitled = min(shares, key=lambda each: each.tag_s).tenants.choose_next()
         if len(shares) == 1:
             return entitled
 
-        urgent = min([each.tenants.choose_next() for each in shares], key=lambda each: each.due_at_s)
-        if self.has_credit(entitled.member) and self._count(urgent.member) > self._count(entitled.member):
+        urgent = min(
+            [each.tenants.choose_next() for each in shares], key=lambda each: each.due_at_s
+        )
+        if self.has_credit(entitled.member) and self._count(urgent.member) > self._count(
+            entitled.member
+        ):
             return entitled  # the urgent job is late because of its own member's load
 
         wait_s = at_s - entitled.offered_at_s + urgent.expected_s / urgent.capacity.num_workers
-        slack_s = entitled.due_at_s - entitled.offered_at_s - entitled.capacity.slowdown.last * entitled.work_s
+        slack_s = (
+            entitled.due_at_s
+            - entitled.offered_at_s
+            - entitled.capacity.slowdown.last * entitled.work_s
+        )
         return urgent if wait_s < min(YIELD_SHARE * slack_s, MAX_YIELD_S) else entitled
 
     def _count(self, member: str) -> int:
@@ -83,7 +96,9 @@ class MemberQueue:
         """Remove the jobs that start, and charge each an equal part of the batch's duration."""
         lead = self._backlogged[batch[0].member]
         lead.tenants.begin(batch[0].tenant)
-        self._virtual_s = max(self._virtual_s, min([each.tag_s for each in self._backlogged.values()]))
+        self._virtual_s = max(
+            self._virtual_s, min([each.tag_s for each in self._backlogged.values()])
+        )
         for item in batch:
             share = self._backlogged[item.member]
             share.tenants.charge(item.tenant, duration_s / len(batch))
@@ -110,8 +125,13 @@ class MemberQueue:
         tagged = [pair for share in self._backlogged.values() for pair in _list_tagged(share)]
         return [item for _, item in sorted(tagged, key=lambda pair: pair[0])]
 
-    def estimate_ahead_s(self, member: str, tenant: str | None, deadline_at_s: float, overtaken: Container[int] = ()) -> float:
-        """Expected seconds of the jobs before a new one. With no tenant, it is its member's last."""
+    def estimate_ahead_s(
+        self, member: str, tenant: str | None, deadline_at_s: float, overtaken: Container[int] = ()
+    ) -> float:
+        """Expected seconds of the jobs before a new one.
+
+        With no tenant, it is its member's last.
+        """
         own = self._backlogged.get(member)
         if own is None:
             own_s = 0.0

@@ -1,11 +1,13 @@
 """The scheduler of a node: it turns attempts into jobs, queues them, and hands them to its workers.
 
-A job is this node's stages of one attempt, or of several in a batch. Workers get only Run, RunBatch and CancelRun, and answer each job
-with one Computed or ComputedBatch. These are plain data, so a worker may be a thread, a process or a simulation.
+A job is this node's stages of one attempt, or of several in a batch. Workers get only Run, RunBatch
+and CancelRun, and answer each job with one Computed or ComputedBatch. These are plain data, so a
+worker may be a thread, a process or a simulation.
 
-Late work runs only on spare capacity (late_queue.py). On a CPU it is preempted as soon as other work waits, and then starts again.
-A patient job is preempted if an urgent request of its tenant would otherwise need over half of its time.
-A job that takes far longer than expected becomes late work. If a batch does, or fails, each of its requests is retried alone.
+Late work runs only on spare capacity (late_queue.py). On a CPU it is preempted as soon as other
+work waits, and then starts again. A patient job is preempted if an urgent request of its tenant
+would otherwise need over half of its time. A job that takes far longer than expected becomes late
+work. If a batch does, or fails, each of its requests is retried alone.
 """
 
 from __future__ import annotations
@@ -41,7 +43,8 @@ SINGLE_THREAD_RESERVE = 1.5
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long.
 
-Otherwise the slowdown would never show that jobs take longer than the SLO, and each job would preempt the one before it.
+Otherwise the slowdown would never show that jobs take longer than the SLO, and each job would
+preempt the one before it.
 """
 
 
@@ -53,13 +56,19 @@ class _RunningJob:
     has_stages: bool
     """A job that only encodes says nothing about the node's capacity."""
     late_at_s: float
-    """When all its requests have missed their SLO; never if one has a hard deadline. At the latest when it is stuck."""
+    """When all its requests have missed their SLO; never if one has a hard deadline.
+
+    At the latest when it is stuck.
+    """
     stuck_at_s: float = math.inf
     is_stopping: bool = False
 
 
 class Scheduler:
-    """Keeps a node's workers busy. It puts their instructions at the front of `out`, so that they start before messages are sent."""
+    """Keeps a node's workers busy.
+
+    It puts their instructions at the front of `out`, so that they start before messages are sent.
+    """
 
     def __init__(self, spec: NodeSpec, models: HostedModels, out: list[Instruction]) -> None:
         self.capacities = Capacities(spec, models)
@@ -70,10 +79,14 @@ class Scheduler:
         self.running: dict[int, _RunningJob] = {}
         """By worker."""
         self.next_start_at_s = math.inf
-        """When `start_next` is due without another event: a batch stops waiting for more jobs, or a running job becomes late."""
+        """When `start_next` is due without another event: a batch stops waiting for more jobs, or a
+        running job becomes late.
+        """
         self._spec = spec
         self._tier = TIERS.index(spec.tier)
-        self._has_rate_limits = any(tenant.rate_requests_per_s is not None for tenant in spec.tenancy.tenants)
+        self._has_rate_limits = any(
+            tenant.rate_requests_per_s is not None for tenant in spec.tenancy.tenants
+        )
         self._out = out
         self._dropped: list[Attempt] = []
         """Preempted attempts that the queue has not taken back."""
@@ -85,8 +98,11 @@ class Scheduler:
         """Queue this node's stages of an attempt. Returns None if they are accepted."""
         request = attempt.request
         item = self._make_waiting(attempt, at_s)
-        needed_s = item.capacity.slowdown.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
-        # The queue tries a job if its slowdown is stale. A request with an SLO would then preempt the late work that measures the slowdown.
+        needed_s = (
+            item.capacity.slowdown.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
+        )
+        # The queue tries a job if its slowdown is stale. A request with an SLO would then preempt
+        # the late work that measures the slowdown.
         if request.due_at_s < request.expires_at_s and self._spec.tenancy.admission:
             refusal = refuse_if_late(0.0, needed_s, request.due_at_s - at_s)
             if refusal is not None:
@@ -108,15 +124,28 @@ class Scheduler:
                 self._stop(worker, self.running[worker])
         return refusal
 
-    def _make_way(self, request: Request, needed_s: float, at_s: float) -> tuple[set[int], list[int]]:
-        """The ids of the patient requests that an urgent one passes, and at most one worker to preempt: the one that started last."""
+    def _make_way(
+        self, request: Request, needed_s: float, at_s: float
+    ) -> tuple[set[int], list[int]]:
+        """The ids of the patient requests that an urgent one passes, and at most one worker to
+        preempt: the one that started last.
+        """
         if len(self.running) + len(self.queued) < self.pool.num_workers:
             return set(), []
-        overtaken = {request_id for request_id, each in self.queued.items() if request.overtakes(each.request)}
+        overtaken = {
+            request_id
+            for request_id, each in self.queued.items()
+            if request.overtakes(each.request)
+        }
         for worker, job in reversed(self.running.items()):
             can_stop = job.worker.capacity.is_cpu and not job.is_stopping
-            if can_stop and all(request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED for each in job.attempts.values()):
-                wait_s = self.queue.estimate_wait_s(request.tenant, at_s, request.due_at_s, overtaken, request.member)
+            if can_stop and all(
+                request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED
+                for each in job.attempts.values()
+            ):
+                wait_s = self.queue.estimate_wait_s(
+                    request.tenant, at_s, request.due_at_s, overtaken, request.member
+                )
                 left_s = request.due_at_s - at_s
                 if wait_s > max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s):
                     return overtaken, [worker]
@@ -166,13 +195,19 @@ class Scheduler:
         )
 
     def count_passing(self, request: Request, at_s: float) -> Refusal | None:
-        """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
+        """Count a request without stages on this node towards its tenant's rate limit.
+
+        Returns None if it may pass.
+        """
         if not self._has_rate_limits:
             return None
         return self.queue.count_passing(self._spec.tenancy.choose_lane(request.tenant), at_s)
 
     def start_next(self, counters: Counter[str], at_s: float) -> list[Attempt]:
-        """Start jobs on idle workers, and preempt late work. Returns the attempts that were dropped, because they would end too late."""
+        """Start jobs on idle workers, and preempt late work.
+
+        Returns the attempts that were dropped, because they would end too late.
+        """
         queue = self.queue
         self.next_start_at_s = math.inf
         num_started = 0
@@ -203,6 +238,7 @@ class Scheduler:
         num_needed = self.queue.num_waiting
         if num_needed and self.queue.next_start_at_s < math.inf:  # they wait for a larger batch
             num_needed -= self.pool.num_workers - len(self.running)
+
         for worker, job in self.running.items():
             if at_s < job.late_at_s and not job.is_stopping:
                 self.next_start_at_s = min(self.next_start_at_s, job.late_at_s)
@@ -223,12 +259,19 @@ class Scheduler:
             attempt.started_at_s = at_s
             attempt.batch = len(rows)
             if not (request := attempt.request).is_late:
-                job.late_at_s = max(job.late_at_s, request.due_at_s if request.due_at_s < request.expires_at_s else math.inf)
+                job.late_at_s = max(
+                    job.late_at_s,
+                    request.due_at_s if request.due_at_s < request.expires_at_s else math.inf,
+                )
         if not self._spec.has_fixed_times:
-            expected_s = capacity.slowdown.last * busy.work_s + capacity.serial_fraction * busy.competing_s
+            expected_s = (
+                capacity.slowdown.last * busy.work_s + capacity.serial_fraction * busy.competing_s
+            )
             job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * expected_s
             # An accelerator would finish a preempted job anyway, and then compute it again.
-            job.late_at_s = min(job.late_at_s, job.stuck_at_s) if capacity.is_cpu else job.stuck_at_s
+            job.late_at_s = (
+                min(job.late_at_s, job.stuck_at_s) if capacity.is_cpu else job.stuck_at_s
+            )
 
         is_alone = self._has_spare_cores() or _needs_threads(job, at_s)
         if worker or not is_alone:
@@ -240,7 +283,9 @@ class Scheduler:
         return RunBatch(rows=tuple(rows), fixed_fraction=fixed_fraction)
 
     def _has_spare_cores(self) -> bool:
-        """Whether a job may use several threads: if each running and waiting job can have two cores."""
+        """Whether a job may use several threads: if each running and waiting job can have two
+        cores.
+        """
         cores = self._spec.cores
         num_jobs = len(self.running) + self.queue.num_waiting
         if self._spec.has_fixed_times:  # a profile has the gain of threads only for a lone job
@@ -248,11 +293,15 @@ class Scheduler:
         return 2 * num_jobs <= cores or cores == 1
 
     def finish(self, rows: Sequence[Computed], at_s: float) -> dict[int, Attempt]:
-        """Free the worker that has computed these rows. Returns the attempts that get their results; preempted ones are queued again."""
+        """Free the worker that has computed these rows.
+
+        Returns the attempts that get their results; preempted ones are queued again.
+        """
         job = self.running.pop(rows[0].worker, None)
         if job is None:
             return {}
-        if job.is_stopping and (stop := CancelRun(rows[0].worker)) in self._out:  # it would hit the worker's next job
+        # It would hit the worker's next job.
+        if job.is_stopping and (stop := CancelRun(rows[0].worker)) in self._out:
             self._out.remove(stop)
         if job.has_stages:
             self._measure(job, rows[0], at_s)
@@ -266,7 +315,9 @@ class Scheduler:
                 attempt.started_at_s = 0.0
                 tenant = self._spec.tenancy.choose_lane(attempt.request.tenant)
                 attempt.is_suspect |= at_s >= job.stuck_at_s or not job.is_stopping
-                if at_s < job.late_at_s or (is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect):
+                if at_s < job.late_at_s or (
+                    is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect
+                ):
                     attempt.num_preempted += 1
                     self.queue.refund_request(tenant, at_s)
                     if self.offer(attempt, at_s) is not None:
@@ -277,7 +328,9 @@ class Scheduler:
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
                 late = self.queue.late.jobs
-                late.insert(len(late) if attempt.is_suspect else 0, self._make_waiting(attempt, at_s))
+                late.insert(
+                    len(late) if attempt.is_suspect else 0, self._make_waiting(attempt, at_s)
+                )
         return job.attempts
 
     def _measure(self, job: _RunningJob, first_row: Computed, at_s: float) -> None:
@@ -287,7 +340,9 @@ class Scheduler:
         took_s = at_s - busy.started_at_s
         if busy.has_overlapped and not capacity.is_cpu:
             for attempt in job.attempts.values():
-                attempt.inner_wait_s = max(0.0, took_s - capacity.slowdown.estimate(at_s) * busy.work_s)
+                attempt.inner_wait_s = max(
+                    0.0, took_s - capacity.slowdown.estimate(at_s) * busy.work_s
+                )
 
         # A job that was cut short shows only that the node is at least this slow.
         if job.is_stopping or first_row.error:
@@ -302,7 +357,10 @@ class Scheduler:
         self.pool.measure(first_row.worker, took_s, at_s)
 
     def cancel(self, attempt: Attempt, at_s: float) -> None:
-        """Remove an attempt from the queue, or stop its job. A batch goes on while any of its attempts waits for it."""
+        """Remove an attempt from the queue, or stop its job.
+
+        A batch goes on while any of its attempts waits for it.
+        """
         request_id = attempt.request.request_id
         if self.queued.get(request_id) is attempt:
             del self.queued[request_id]
@@ -328,7 +386,9 @@ class Scheduler:
         return bool(self.running)
 
     def estimate_work_s(self, request: Request, plan: Plan) -> float:
-        """Seconds for this node's stages of a request, with the decoding of an image file, at slowdown 1 and without a batch."""
+        """Seconds for this node's stages of a request, with the decoding of an image file, at
+        slowdown 1 and without a batch.
+        """
         speed = self.capacities.find(request.hosted).speed
         return self._spec.slowdown * sum(estimate_work(request, plan, self._tier, speed))
 
@@ -341,7 +401,9 @@ class Scheduler:
         """Expected seconds until a job of this request would start."""
         if not (self.running or self.queued):
             return 0.0
-        wait_s = self.queue.estimate_wait_s(request.tenant, at_s, request.due_at_s, (), request.member)
+        wait_s = self.queue.estimate_wait_s(
+            request.tenant, at_s, request.due_at_s, (), request.member
+        )
         if request.is_late:
             running = [job.worker for job in self.running.values() if job.late_at_s <= at_s]
             late: list[BusyWorker | Waiting] = [*running, *self.queue.late.jobs]
@@ -354,7 +416,9 @@ class Scheduler:
         capacity = self.capacities.find(request.hosted)
         if capacity.is_fixed:
             return 0.0
-        return self._expect_slowness_s(capacity, at_s) + self._expect_sharing_s(capacity, request, at_s)
+        return self._expect_slowness_s(capacity, at_s) + self._expect_sharing_s(
+            capacity, request, at_s
+        )
 
     def _expect_sharing_s(self, capacity: Capacity, request: Request, at_s: float) -> float:
         """The time that the full model would lose on a CPU, if it started beside the running jobs."""
@@ -380,7 +444,10 @@ def _needs_threads(job: _RunningJob, at_s: float) -> bool:
     if capacity.speed.speedup == 1:
         return False
     single_s = capacity.speed.speedup * capacity.slowdown.estimate(at_s) * job.worker.work_s
-    return any(at_s + SINGLE_THREAD_RESERVE * single_s > each.request.due_at_s for each in job.attempts.values())
+    return any(
+        at_s + SINGLE_THREAD_RESERVE * single_s > each.request.due_at_s
+        for each in job.attempts.values()
+    )
 
 
 def _make_batch_key(manifest: Manifest, run: Run) -> Segment | None:
@@ -388,4 +455,6 @@ def _make_batch_key(manifest: Manifest, run: Run) -> Segment | None:
     is_batchable = manifest.any_batch(run.variant, run.start, run.stop, run.exit) and run.scale == 1
     if run.start == run.stop or run.early or not is_batchable:
         return None
-    return Segment(model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit)
+    return Segment(
+        model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit
+    )

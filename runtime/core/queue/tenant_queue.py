@@ -1,4 +1,5 @@
-"""The compute queue of a node with several tenants: fair, bounded, with rate limits, admission control and batching.
+"""The compute queue of a node with several tenants: fair, bounded, with rate limits, admission
+control and batching.
 
     offer --> known tenant? space? rate? deadline feasible? --> the tenant's lane        else a Refusal
     start_next --> next member and tenant --> drop a job that is too late --> form a batch --> start it, or wait briefly for more jobs
@@ -31,22 +32,34 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, Tenancy
 from drlctl.runtime.messages import TenantBacklog
 
 LATE_RESERVE = 1.25
-"""While others wait, a late job starts only with this multiple of its duration left. In overload, each would otherwise time out midway."""
+"""While others wait, a late job starts only with this multiple of its duration left.
+
+In overload, each would otherwise time out midway.
+"""
 INTERFERENCE_SHARE = 0.9
 """A job that would lose more of its slack to the running ones waits for one of them to end."""
 CPU_INTERFERENCE_SHARE = 0.6
-"""The same on a CPU. There the jobs that start later slow it down too, and it delays the running ones."""
+"""The same on a CPU.
+
+There the jobs that start later slow it down too, and it delays the running ones.
+"""
 LASTING_FACTOR = 3.0
-"""Overload is a mere burst if the machine had spare capacity within this many of a job's time budgets."""
+"""Overload is a mere burst if the machine had spare capacity within this many of a job's time
+budgets.
+"""
 BATCH_DEVIATIONS = 0.5
 """A batch must be on time even if it takes this many mean deviations longer."""
 RESERVE_DEVIATIONS = 2.0
 """The same for a job that takes capacity which others need. In overload, every job would otherwise
-start at its last moment, and half would be late."""
+start at its last moment, and half would be late.
+"""
 
 
 class TenantQueue:
-    """Queue of jobs for a pool of workers. The owner runs the started jobs, and frees their workers."""
+    """Queue of jobs for a pool of workers.
+
+    The owner runs the started jobs, and frees their workers.
+    """
 
     def __init__(
         self,
@@ -70,8 +83,13 @@ class TenantQueue:
         self._had_spare_at_s = -math.inf
         self.clear_waiting()
 
-    def offer(self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False) -> Refusal | None:
-        """Queue a job. Returns None if it is accepted. `overtaken`: the ids of requests that it passes."""
+    def offer(
+        self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False
+    ) -> Refusal | None:
+        """Queue a job.
+
+        Returns None if it is accepted. `overtaken`: the ids of requests that it passes.
+        """
         at_s = item.offered_at_s
         alone_s = item.capacity.slowdown.estimate(at_s) * item.work_s
         if item.tenant not in self._tenants:
@@ -94,7 +112,9 @@ class TenantQueue:
             if not self._fair.jobs and len(self.pool.busy) < item.capacity.parallelism:
                 self._had_spare_at_s = at_s
             self.late.protect(max(0.0, item.due_at_s - at_s - alone_s), at_s)
-            self._fair.push(item, overtaken, is_node_idle=not self._fair.jobs and self.pool.has_room)
+            self._fair.push(
+                item, overtaken, is_node_idle=not self._fair.jobs and self.pool.has_room
+            )
         return None
 
     def refund_request(self, tenant: str, at_s: float) -> None:
@@ -102,7 +122,10 @@ class TenantQueue:
         self._quotas[tenant].refund_request(at_s)
 
     def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
-        """Count a request that is only passed on towards its tenant's rate limit. Returns None if it may pass."""
+        """Count a request that is only passed on towards its tenant's rate limit.
+
+        Returns None if it may pass.
+        """
         quota = self._quotas.get(tenant)
         if quota is None:
             return None  # a tenant of an upstream node
@@ -137,7 +160,9 @@ class TenantQueue:
 
     def drop(self, request_id: int) -> None:
         """Remove the waiting job of a request."""
-        for item in [each for each in self._fair.jobs.values() if each.job.request_id == request_id]:
+        for item in [
+            each for each in self._fair.jobs.values() if each.job.request_id == request_id
+        ]:
             self._fair.remove(item)
         self.late.jobs = [each for each in self.late.jobs if each.job.request_id != request_id]
 
@@ -170,7 +195,9 @@ class TenantQueue:
         backlogs = []
         for name in self._tenants:
             times_s = [item.expected_s for item in self._fair.jobs.values() if item.tenant == name]
-            backlogs.append(TenantBacklog(tenant=name, num_waiting=len(times_s), backlog_s=sum(times_s)))
+            backlogs.append(
+                TenantBacklog(tenant=name, num_waiting=len(times_s), backlog_s=sum(times_s))
+            )
         return tuple(backlogs)
 
     def estimate_wait_s(
@@ -183,8 +210,9 @@ class TenantQueue:
     ) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
-        Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
-        offer later may add to it (`FairQueue.estimate_ahead_s`). Takes time proportional to the number of waiting jobs.
+        Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several
+        tenants, jobs that others offer later may add to it (`FairQueue.estimate_ahead_s`). Takes
+        time proportional to the number of waiting jobs.
         """
         if not self._fair.jobs:
             return self._estimate_wait_s(0.0, at_s) if self.pool.busy else 0.0
@@ -205,9 +233,11 @@ class TenantQueue:
         left_s = min(item.due_at_s - at_s, self._tenants[item.tenant].deadline_s or math.inf)
         if left_s == math.inf or not self._admission:
             return None
+
         wait_s = self.estimate_wait_s(item.tenant, at_s, item.expires_at_s, overtaken, item.member)
         slowdown = item.capacity.slowdown.estimate_least(at_s)
-        # Without a recent measurement the slowdown may be 0. Only a job that need not wait profits, and shows if the node has become faster.
+        # Without a recent measurement the slowdown may be 0. Only a job that need not wait profits,
+        # and shows if the node has become faster.
         if wait_s and not slowdown:
             slowdown = item.capacity.slowdown.usual
         return refuse_if_late(wait_s, slowdown * item.work_s, left_s)
@@ -268,7 +298,10 @@ class TenantQueue:
         return []
 
     def _is_crowded_out(self, item: Waiting, at_s: float) -> bool:
-        """Whether a job should wait although a worker is idle. So short deadlines limit the concurrency."""
+        """Whether a job should wait although a worker is idle.
+
+        So short deadlines limit the concurrency.
+        """
         interference_s = self.pool.estimate_interference_s(item.capacity, item.work_s, at_s)
         if not interference_s:
             return False
@@ -278,14 +311,19 @@ class TenantQueue:
         return at_s < latest_at_s and interference_s > share * slack_s
 
     def _gather(self, lead: Waiting, at_s: float) -> list[Waiting]:
-        """The batch of the job whose turn it is; empty if more jobs are on time without that one."""
+        """The batch of the job whose turn it is.
+
+        The result is empty if more jobs are on time without that one.
+        """
         if lead.key is None or self.num_waiting == 1:
             return [lead]
         waiting = [lead, *(item for item in self._fair.list_in_order() if item is not lead)]
         end_of = partial(self._estimate_end_s, lead.capacity, at_s, BATCH_DEVIATIONS)
         batch = batcher.gather(waiting, self._batching.max_stretch_s, end_of)
 
-        may_drop = self._admission and len(self._tenants) == 1 and not self._fair.has_credit(lead.member)
+        may_drop = (
+            self._admission and len(self._tenants) == 1 and not self._fair.has_credit(lead.member)
+        )
         if may_drop and batcher.is_holding_back(batch, waiting, end_of):
             return []
         return batch
@@ -299,9 +337,13 @@ class TenantQueue:
         if len(batch) < self.num_waiting:
             return until_s
         slowdown = capacity.slowdown.estimate(at_s)
-        return max(until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, slowdown))
+        return max(
+            until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, slowdown)
+        )
 
-    def _estimate_end_s(self, capacity: Capacity, at_s: float, deviations: float, work_s: float) -> float:
+    def _estimate_end_s(
+        self, capacity: Capacity, at_s: float, deviations: float, work_s: float
+    ) -> float:
         """When work that starts now will have ended, with a reserve."""
         interference_s = self.pool.estimate_interference_s(capacity, work_s, at_s)
         duration_s = capacity.slowdown.estimate(at_s) * work_s + interference_s
@@ -312,20 +354,26 @@ class TenantQueue:
             return True
         if not self._admission:
             return False
+
         capacity = item.capacity
         if self.num_waiting > 1 and not capacity.is_fixed:
             if self._is_needless_risk(item, at_s):
                 return True
-            if self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s) <= item.due_at_s:
+            if (
+                self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s)
+                <= item.due_at_s
+            ):
                 return False
             if self._is_overbooked(at_s):
                 return True
+
         least_s = capacity.slowdown.estimate_least(at_s) * item.work_s
         interference_s = self.pool.estimate_interference_s(capacity, item.work_s, at_s)
         return at_s + least_s + interference_s > item.due_at_s + ROUNDING_S
 
     def _is_needless_risk(self, item: Waiting, at_s: float) -> bool:
-        """Whether a job would be barely on time in lasting overload, and newer ones can take its place.
+        """Whether a job would be barely on time in lasting overload, and newer ones can take its
+        place.
 
         Its client might see it late. A device applies a similar rule to its own requests
         (peers/congestion.py), but does not know the wait behind those of other devices.
@@ -376,5 +424,15 @@ def _compute_batched_share(jobs: Collection[Waiting]) -> float:
 
 def _refuse_over_quota(tenant: str, retry_after_s: float) -> Refusal:
     if retry_after_s == math.inf:
-        return Refusal(reason="rate", message=f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run")
-    return Refusal(reason="rate", message=f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s")
+        return Refusal(
+            reason="rate",
+            message=(
+                f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never"
+                " run"
+            ),
+        )
+
+    return Refusal(
+        reason="rate",
+        message=f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s",
+    )

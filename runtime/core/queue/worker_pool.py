@@ -66,10 +66,15 @@ class WorkerPool:
         """Give the idle worker a job."""
         competing_s = self._sum_competing_s(capacity, work_s, at_s)
         alone_s = capacity.slowdown.estimate(at_s) * work_s
-        is_in_turn = capacity.max_batch > 1 and self.find_batch_start_s(capacity, work_s, at_s) <= at_s
-        has_overlapped = competing_s > OVERLAP_SHARE * alone_s and (capacity.is_cpu or not is_in_turn)
+        is_in_turn = (
+            capacity.max_batch > 1 and self.find_batch_start_s(capacity, work_s, at_s) <= at_s
+        )
+        has_overlapped = competing_s > OVERLAP_SHARE * alone_s and (
+            capacity.is_cpu or not is_in_turn
+        )
         for other in self.busy.values():
             other.has_overlapped |= has_overlapped
+
         self.busy[self.idle_worker] = BusyWorker(
             capacity,
             work_s,
@@ -152,7 +157,10 @@ class WorkerPool:
         return at_s + early_s if early_s > HANDOVER_S else -math.inf
 
     def find_job_start_s(self, capacity: Capacity, work_s: float, at_s: float) -> float:
-        """When a single job should start. Inside an accelerator, no more deserving one could pass it."""
+        """When a single job should start.
+
+        Inside an accelerator, no more deserving one could pass it.
+        """
         if capacity.is_cpu or capacity.serial_fraction < SERIAL_FROM:
             return -math.inf
         # Enough overlap remains to notice a machine that can compute several jobs at once.
@@ -185,7 +193,9 @@ class WorkerPool:
 def _estimate_duration_s(job: BusyWorker, at_s: float) -> float:
     """The expected time from a job's start to its end."""
     capacity = job.capacity
-    return capacity.slowdown.estimate(at_s) * job.work_s + capacity.serial_fraction * job.competing_s
+    return (
+        capacity.slowdown.estimate(at_s) * job.work_s + capacity.serial_fraction * job.competing_s
+    )
 
 
 def _estimate_overrun(job: BusyWorker, at_s: float) -> float:
@@ -200,4 +210,7 @@ def _estimate_rest_s(job: BusyWorker, overrun: float, at_s: float) -> float:
     if job.gives_way:
         return 0.0
     duration_s = overrun * _estimate_duration_s(job, at_s)
-    return max(0.0, job.started_at_s + duration_s - at_s) + job.capacity.slowdown.deviation * duration_s
+    return (
+        max(0.0, job.started_at_s + duration_s - at_s)
+        + job.capacity.slowdown.deviation * duration_s
+    )

@@ -1,4 +1,6 @@
-"""The processes that a node or controller does not understand, because they run another version of drlctl."""
+"""The processes that a node or controller does not understand, because they run another version of
+drlctl.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +9,20 @@ from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.messages import IDLE_PERIOD_S
 
 KEEP_S = 1.25 * IDLE_PERIOD_S
-"""A process is listed for this long after its last unreadable message. Idle devices send one in each period."""
+"""A process is listed for this long after its last unreadable message.
+
+Idle devices send one in each period.
+"""
 MAX_LISTED = 16
 MAX_NOTED = 1000
 """Most processes that are logged, so that others cannot fill the disk."""
 
 
 class OtherVersions:
-    """Keeps a status sentence about each process of another version, and logs it once. Other threads may call `list_sentences`."""
+    """Keeps a status sentence about each process of another version, and logs it once.
+
+    Other threads may call `list_sentences`.
+    """
 
     def __init__(self, own: str) -> None:
         """`own`: the name of this process in the sentences."""
@@ -31,13 +39,26 @@ class OtherVersions:
             del self._latest[next(iter(self._latest))]
         if (name, error.is_older) in self._noted or len(self._noted) >= MAX_NOTED:
             return []
+
         self._noted.add((name, error.is_older))
-        return [Note(text="another version of drlctl is refused", details={"reason": sentence}, level="warning")]
+        return [
+            Note(
+                text="another version of drlctl is refused",
+                details={"reason": sentence},
+                level="warning",
+            )
+        ]
 
     def forget(self, sender: str) -> None:
         """The sender has gone, or was upgraded."""
         self._latest.pop(sender, None)
 
     def list_sentences(self, at_s: float) -> tuple[str, ...]:
-        """One sentence for each recently heard process of another version, which says which side must be upgraded."""
-        return tuple(sentence for sentence, heard_at_s in self._latest.copy().values() if at_s - heard_at_s <= KEEP_S)
+        """One sentence for each recently heard process of another version, which says which side
+        must be upgraded.
+        """
+        return tuple(
+            sentence
+            for sentence, heard_at_s in self._latest.copy().values()
+            if at_s - heard_at_s <= KEEP_S
+        )

@@ -1,6 +1,7 @@
 """Notes for a node's log: errors, overload, failed requests, and whether the fallback decides.
 
-NodeMachine calls `check` periodically. The log thus gets a line for a change in the counters, and not one for each request.
+NodeMachine calls `check` periodically. The log thus gets a line for a change in the counters, and
+not one for each request.
 """
 
 from __future__ import annotations
@@ -34,12 +35,25 @@ class StateNotes:
 
     def check(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
         """The notes about the changes in the counters since the last call."""
-        notes = [*self._check_overload(counters, at_s), *self._check_failures(counters, at_s), *self._check_fallback(counters)]
+        notes = [
+            *self._check_overload(counters, at_s),
+            *self._check_failures(counters, at_s),
+            *self._check_fallback(counters),
+        ]
         if (num_again := counters.get("decided_again", 0)) > self._num_again:
-            notes.append(Note(text="requests were tried elsewhere", details={"requests": num_again - self._num_again}))
+            notes.append(
+                Note(
+                    text="requests were tried elsewhere",
+                    details={"requests": num_again - self._num_again},
+                )
+            )
             self._num_again = num_again
         if counters.get("over_max_similarity") and not self._has_noted_limit:
-            notes.append(Note(text="decisions that exceed max_similarity are not carried out", level="warning"))
+            notes.append(
+                Note(
+                    text="decisions that exceed max_similarity are not carried out", level="warning"
+                )
+            )
             self._has_noted_limit = True
         return notes
 
@@ -61,11 +75,18 @@ class StateNotes:
     def _check_failures(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
-        now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
+        now = {
+            name: count
+            for name, count in counters.items()
+            if name.startswith(("failed_", "refused_")) and name != "failed_late"
+        }
         new = _count_growth(now, self._failures)
         self._failures = now
-        if not any(name.startswith("failed_") for name in new):  # a refused request may still have got its response
+
+        # A refused request may still have got its response.
+        if not any(name.startswith("failed_") for name in new):
             return []
+
         self._failures_at_s = at_s
         return [Note(text="requests failed", details=new, level="warning")]
 
@@ -77,7 +98,13 @@ class StateNotes:
         num_requests = new.pop("requests", 0)
         if not self._falls_back and 2 * num_fallbacks > num_requests:
             self._falls_back = True
-            return [Note(text="the fallback decides", details=new or {"reason": "there is no policy"}, level="warning")]
+            return [
+                Note(
+                    text="the fallback decides",
+                    details=new or {"reason": "there is no policy"},
+                    level="warning",
+                )
+            ]
         if self._falls_back and num_requests and not num_fallbacks:
             self._falls_back = False
             return [Note(text="the fallback no longer decides")]
@@ -88,10 +115,18 @@ def make_fault_note(event: object, exc: Exception) -> Note:
     """The note about a programming error that an event, a message or a hook revealed."""
     where = traceback.extract_tb(exc.__traceback__)[-1]
     named = type(event.message if isinstance(event, Received) else event).__name__
-    details = {"event": named, "error": f"{type(exc).__name__}: {exc}", "at": f"{Path(where.filename).name}:{where.lineno}"}
+    details = {
+        "event": named,
+        "error": f"{type(exc).__name__}: {exc}",
+        "at": f"{Path(where.filename).name}:{where.lineno}",
+    }
     return Note(text="an event caused an error and is dropped", details=details, level="error")
 
 
 def _count_growth(now: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
     """The counters that have grown, and by how much."""
-    return {name: count - before.get(name, 0) for name, count in now.items() if count > before.get(name, 0)}
+    return {
+        name: count - before.get(name, 0)
+        for name, count in now.items()
+        if count > before.get(name, 0)
+    }

@@ -1,7 +1,7 @@
 """Exact nearest-neighbour search by Hamming distance.
 
-It compares the query with all sketches. For 10,000 sketches of 256 bits this reads 320 kB and takes a fraction of a millisecond. Unlike
-hash tables, it needs no tuning for different distance bounds.
+It compares the query with all sketches. For 10,000 sketches of 256 bits this reads 320 kB and takes
+a fraction of a millisecond. Unlike hash tables, it needs no tuning for different distance bounds.
 """
 
 from __future__ import annotations
@@ -19,13 +19,19 @@ _LEAST_CAPACITY = 16
 
 
 class HammingIndex(Generic[K]):
-    """Sketches of equal length by key. The capacity is at most four times the number of sketches, or 16."""
+    """Sketches of equal length by key.
+
+    The capacity is at most four times the number of sketches, or 16.
+    """
 
     def __init__(self, num_bytes: int) -> None:
         if num_bytes <= 0 or num_bytes % 8:
-            raise InvalidInput(f"expected sketches with a positive multiple of 8 bytes, got {num_bytes}")
+            raise InvalidInput(
+                f"expected sketches with a positive multiple of 8 bytes, got {num_bytes}"
+            )
         self.num_bytes = num_bytes
-        self._words = np.empty((num_bytes // 8, _LEAST_CAPACITY), dtype=np.uint64)  # by word, so that each is one vector operation
+        # By word, so that each is one vector operation.
+        self._words = np.empty((num_bytes // 8, _LEAST_CAPACITY), dtype=np.uint64)
         """[words of a sketch, capacity]. Column i is the sketch of `_keys[i]`."""
         self._keys: list[K] = []
         self._columns: dict[K, int] = {}
@@ -34,7 +40,10 @@ class HammingIndex(Generic[K]):
         return len(self._keys)
 
     def add(self, key: K, sketch: bytes) -> None:
-        """Add a sketch. Raises InvalidInput for a key that exists, or a sketch of another length."""
+        """Add a sketch.
+
+        Raises InvalidInput for a key that exists, or a sketch of another length.
+        """
         if key in self._columns:
             raise InvalidInput("the key is in the index already; remove it first")
         words = self._parse(sketch)
@@ -58,7 +67,10 @@ class HammingIndex(Generic[K]):
             self._resize(self._words.shape[1] // 2)
 
     def find_nearest(self, sketch: bytes, max_distance: int) -> tuple[K, int] | None:
-        """The key with the smallest Hamming distance, and the distance; None if it exceeds `max_distance` bits."""
+        """The key with the smallest Hamming distance, and the distance.
+
+        The result is None if it exceeds `max_distance` bits.
+        """
         if not self._keys:
             return None
         distances = np.zeros(len(self._keys), dtype=np.uint16)

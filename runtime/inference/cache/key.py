@@ -1,10 +1,12 @@
 """Cache keys: everything that determines a prediction besides the input.
 
-The result cache (results.py) stores a prediction under a `Question` and the fingerprint of the input.  `make_question` derives the question
-from a request's decision, which says how the model runs and where it is cut between machines.  Cut k is the boundary after k stages of the
-network.  A server gets the tensors of such a cut as its input, and `stage` is that k.
+The result cache (results.py) stores a prediction under a `Question` and the fingerprint of the
+input. `make_question` derives the question from a request's decision, which says how the model runs
+and where it is cut between machines. Cut k is the boundary after k stages of the network. A server
+gets the tensors of such a cut as its input, and `stage` is that k.
 
-The cuts change the prediction only if a lossy codec encodes the tensors there.  So decisions that differ only in lossless cuts share answers.
+The cuts change the prediction only if a lossy codec encodes the tensors there. So decisions that
+differ only in lossless cuts share answers.
 """
 
 from __future__ import annotations
@@ -36,13 +38,19 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     lossy_cuts: tuple[int, ...] = ()
     """The cuts at which tensors pass through the lossy codec."""
     wants_objects: WantsObjects = False
-    """Whether the request wants a detector's objects in place of its tensors. `all` keeps the duplicates."""
+    """Whether the request wants a detector's objects in place of its tensors.
+
+    `all` keeps the duplicates.
+    """
     omitted: OmittedOutputs = ()
 
     @property
     def num_bytes(self) -> int:
         """Size of its text fields."""
-        return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
+        return sum(
+            len(text.encode())
+            for text in (self.tenant, self.model, self.version, self.variant, self.codec)
+        )
 
 
 def make_question(
@@ -72,11 +80,15 @@ def make_question(
 
 
 def find_lossy_cuts(decision: Decision, end: int, stage: int = 0) -> tuple[int, ...]:
-    """Cuts from `stage` on at which the decision's codec loses information. `end`: the number of stages before its exit.
+    """Cuts from `stage` on at which the decision's codec loses information.
 
-    At stage 0 this includes cut 0, because the raw input is not encoded yet. At later stages the tensors of the cut itself have already
-    passed through the codec.
+    `end`: the number of stages before its exit.
+
+    At stage 0 this includes cut 0, because the raw input is not encoded yet. At later stages the
+    tensors of the cut itself have already passed through the codec.
     """
     if is_lossless(decision.codec):
         return ()
-    return tuple(sorted({cut for cut in decision.cuts if (stage < cut or cut == stage == 0) and cut < end}))
+    return tuple(
+        sorted({cut for cut in decision.cuts if (stage < cut or cut == stage == 0) and cut < end})
+    )

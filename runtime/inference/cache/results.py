@@ -4,13 +4,14 @@
     store     computed predictions only, so that errors of similar inputs do not spread
     evict     after the lifetime, for space, for a newer prediction, or when invalidated
 
-A question is everything besides the input that determines a prediction: tenant, model, variant, exit and so on. The `key` of an input has
-its digest, and perhaps a sketch: a string of bits that similar inputs nearly share.
+A question is everything besides the input that determines a prediction: tenant, model, variant,
+exit and so on. The `key` of an input has its digest, and perhaps a sketch: a string of bits that
+similar inputs nearly share.
 
-All tenants and models share one budget and one order of use. Each question has its own index, so similar inputs of different questions
-never match.
-Source: after Guo et al., "FoggyCache: cross-device approximate computation reuse", MobiCom 2018, with exhaustive search instead of its
-hashing, and one neighbour instead of its vote.
+All tenants and models share one budget and one order of use. Each question has its own index, so
+similar inputs of different questions never match.
+Source: after Guo et al., "FoggyCache: cross-device approximate computation reuse", MobiCom 2018,
+with exhaustive search instead of its hashing, and one neighbour instead of its vote.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class CacheConfig(Config, kw_only=True):
     ttl_s: Positive = 60.0
     """Time after which an entry expires."""
     max_distance: Count | None = None
-    """Maximum Hamming distance between the sketches of similar inputs. Default: only identical inputs hit the cache."""
+    """Maximum Hamming distance between the sketches of similar inputs.
+
+    Default: only identical inputs hit the cache.
+    """
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +85,8 @@ class _Entry(msgspec.Struct, frozen=True):
 class ResultCache:
     """Answers by input and question, within a byte budget. Not thread-safe.
 
-    Use does not extend the lifetime of an entry. If the time `at_s` decreases, the latest one so far applies.
+    Use does not extend the lifetime of an entry. If the time `at_s` decreases, the latest one so
+    far applies.
     """
 
     def __init__(self, config: CacheConfig) -> None:
@@ -96,17 +101,33 @@ class ResultCache:
         self._by_age: OrderedDict[_Place, _Entry] = OrderedDict()
         """The same entries, the oldest first. They expire in this order."""
         self._indices: dict[Question, HammingIndex[bytes]] = {}
-        """For each question, the sketches of its entries. A search gives the digest of the nearest."""
+        """For each question, the sketches of its entries.
+
+        A search gives the digest of the nearest.
+        """
 
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
-        """The prediction for an equal input, else for the most similar one within the bound, else None."""
+        """The prediction for an equal input, else for the most similar one within the bound, else
+        None.
+        """
         self._expire(at_s)
-        hit = self._use_entry((question, key.digest), "exact") or self._find_similar(question, key.sketch)
+        hit = self._use_entry((question, key.digest), "exact") or self._find_similar(
+            question, key.sketch
+        )
         self.counters["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
-    def store(self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0) -> bool:
-        """Store a computed prediction, replacing an older one. False if it is larger than the budget.
+    def store(
+        self,
+        question: Question,
+        key: Fingerprint,
+        tensors: Sequence[np.ndarray],
+        at_s: float,
+        owner: int = 0,
+    ) -> bool:
+        """Store a computed prediction, replacing an older one.
+
+        False if it is larger than the budget.
 
         `owner`: the client for which it was computed. Other clients may receive it too.
         """
@@ -114,19 +135,25 @@ class ResultCache:
         place = (question, key.digest)
         if place in self._by_use:
             self._evict(place, "replaced")
+
         num_bytes = count_entry_bytes(question, key, tensors)
         if num_bytes > self._config.max_bytes:
             self.counters["refused"] += 1
             return False
+
         while self.num_bytes + num_bytes > self._config.max_bytes:
             self._evict(next(iter(self._by_use)), "budget")
         self.num_bytes += num_bytes
         self.counters["stored"] += 1
         expires_at_s = self._at_s + self._config.ttl_s
-        entry = _Entry(tuple(_copy_read_only(tensor) for tensor in tensors), owner, num_bytes, expires_at_s)
+        entry = _Entry(
+            tuple(_copy_read_only(tensor) for tensor in tensors), owner, num_bytes, expires_at_s
+        )
         self._by_use[place] = self._by_age[place] = entry
         if key.sketch is not None:
-            self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(key.digest, key.sketch)
+            self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(
+                key.digest, key.sketch
+            )
         return True
 
     def clear(self, owner: int | None = None) -> None:
@@ -158,7 +185,9 @@ class ResultCache:
         while self._by_age and next(iter(self._by_age.values())).expires_at_s <= self._at_s:
             self._evict(next(iter(self._by_age)), "expired")
 
-    def _evict(self, place: _Place, reason: Literal["expired", "budget", "replaced", "invalidated"]) -> None:
+    def _evict(
+        self, place: _Place, reason: Literal["expired", "budget", "replaced", "invalidated"]
+    ) -> None:
         del self._by_age[place]
         self.num_bytes -= self._by_use.pop(place).num_bytes
         self.counters[f"evicted_{reason}"] += 1
@@ -171,7 +200,9 @@ class ResultCache:
 
 
 def count_entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:
-    """Size of an entry in the budget: its prediction, key, sketch with the index's capacity, and Python objects."""
+    """Size of an entry in the budget: its prediction, key, sketch with the index's capacity, and
+    Python objects.
+    """
     sketch_bytes = SKETCH_ROOM * len(key.sketch or b"")
     response_bytes = sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES for tensor in tensors)
     return ENTRY_OVERHEAD_BYTES + question.num_bytes + key.num_bytes + sketch_bytes + response_bytes

@@ -35,7 +35,10 @@ class Setting(msgspec.Struct, frozen=True):
 
 
 def describe(manifest: Manifest) -> list[Setting]:
-    """The settings of a user's network.  Empty for a model that records no origins, such as one of the zoo."""
+    """The settings of a user's network.
+
+    Empty for a model that records no origins, such as one of the zoo.
+    """
     if not manifest.origins:
         return []
     rows = [*_describe_inputs(manifest), *_describe_outputs(manifest)]
@@ -44,9 +47,18 @@ def describe(manifest: Manifest) -> list[Setting]:
 
 
 def describe_assumptions(manifest: Manifest) -> Iterator[str]:
-    """Lines with the settings that neither the user nor the model's maker gave, and how to correct them."""
-    if assumed := [f"  {setting.option:16} {setting.value}" for setting in describe(manifest) if setting.origin == ASSUMED]:
-        yield f"ASSUMED for {manifest.model}; if it was trained otherwise, give these options to `drlctl models add`:"
+    """Lines with the settings that neither the user nor the model's maker gave, and how to correct
+    them.
+    """
+    if assumed := [
+        f"  {setting.option:16} {setting.value}"
+        for setting in describe(manifest)
+        if setting.origin == ASSUMED
+    ]:
+        yield (
+            f"ASSUMED for {manifest.model}; if it was trained otherwise, give these options to"
+            " `drlctl models add`:"
+        )
         yield from assumed
 
 
@@ -56,11 +68,23 @@ Row = tuple[str, str, str]
 
 def _describe_inputs(manifest: Manifest) -> Iterator[Row]:
     if manifest.images is not None:
-        yield "size", "--input", f"images of {manifest.frame.width} x {manifest.frame.height} pixels"
+        yield (
+            "size",
+            "--input",
+            f"images of {manifest.frame.width} x {manifest.frame.height} pixels",
+        )
         yield from _describe_images(manifest, manifest.images)
     if manifest.sampling_rate_hz:
-        yield "sampling_rate_hz", "--sampling-rate", f"{manifest.sampling_rate_hz} Hz, the mean of all channels"
-        yield "standardise", "--standardise", "to the mean 0 and the variance 1" if manifest.standardises_sounds else "no, in -1..1"
+        yield (
+            "sampling_rate_hz",
+            "--sampling-rate",
+            f"{manifest.sampling_rate_hz} Hz, the mean of all channels",
+        )
+        yield (
+            "standardise",
+            "--standardise",
+            "to the mean 0 and the variance 1" if manifest.standardises_sounds else "no, in -1..1",
+        )
         yield "size", "--input", _describe_length(manifest)
 
 
@@ -68,14 +92,20 @@ def _describe_images(manifest: Manifest, images: ImageSpec) -> Iterator[Row]:
     _, channels, height, width = manifest.input.shape
     yield "fit", "--fit", _FITS[images.fit]
     if images.fit == "crop":
-        yield "resize", "--resize", f"shorter side {max(images.resize, min(height, width))}, before the crop"
+        yield (
+            "resize",
+            "--resize",
+            f"shorter side {max(images.resize, min(height, width))}, before the crop",
+        )
     elif images.fit != "stretch":
         yield "padding", "--padding", f"grey level {images.padding}"
+
     yield ("interpolation", "--interpolation", images.interpolation)
     if channels > 1:
         yield "colours", "--rgb, --bgr", images.colours
     if manifest.own_inputs and manifest.own_inputs[0].dtype == "uint8":
         return
+
     yield "scale", "--scale", "1/255" if abs(images.scale * 255 - 1) < 1e-6 else f"{images.scale:g}"
     yield "mean", "--mean", ",".join(f"{number:g}" for number in images.mean)
     yield "std", "--std", ",".join(f"{number:g}" for number in images.std)
@@ -93,7 +123,11 @@ def _describe_outputs(manifest: Manifest) -> Iterator[Row]:
     reading = manifest.reading
     read = ", ".join(manifest.output_names[index] for index in reading.outputs)
     source = f", from {read}" if len(reading.outputs) < len(manifest.output_names) else ""
-    yield "prediction_type", "--prediction-type", _PREDICTION_TYPES.get(manifest.prediction_type, manifest.prediction_type) + source
+    yield (
+        "prediction_type",
+        "--prediction-type",
+        _PREDICTION_TYPES.get(manifest.prediction_type, manifest.prediction_type) + source,
+    )
     if manifest.prediction_type in (CLASS, LABELS):
         yield "scores", "--scores", reading.scores
     if manifest.prediction_type == BOXES:

@@ -1,6 +1,7 @@
 """The specification of a model's next version, whose weights a training job has fitted.
 
-A specification (ModelSpec) says how a model is built: from which network, weights and data, and with which variants and exits.
+A specification (ModelSpec) says how a model is built: from which network, weights and data, and
+with which variants and exits.
 """
 
 from __future__ import annotations
@@ -16,36 +17,54 @@ from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 ORIGIN = "training job"
-"""`ModelSpec.origins` tells the user where each setting comes from.  This is its entry for the class names of a fitted model."""
+"""`ModelSpec.origins` tells the user where each setting comes from.
+
+This is its entry for the class names of a fitted model.
+"""
 
 
 def check_fittable(spec: ModelSpec) -> None:
-    """Raise InvalidModel for an ONNX file, and InvalidDataset if the data that calibrate the model's variants are gone."""
+    """Raise InvalidModel for an ONNX file, and InvalidDataset if the data that calibrate the
+    model's variants are gone.
+    """
     if spec.factory is None:
-        raise InvalidModel(f"{spec.name} is an ONNX file, which takes no PyTorch weights; add its PyTorch network with `drlctl models add`")
-    if spec.dataset is not None and spec.data_sha256 is not None:  # only a data set that is a path has a hash
+        raise InvalidModel(
+            f"{spec.name} is an ONNX file, which takes no PyTorch weights; add its PyTorch network"
+            " with `drlctl models add`"
+        )
+    # Only a data set that is a path has a hash.
+    if spec.dataset is not None and spec.data_sha256 is not None:
         check_exists(Path(spec.dataset))
 
 
 def make_fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> ModelSpec:
-    """The specification with other weights and classes.  Preprocessing, cuts, variants and exits stay.
+    """The specification with other weights and classes.
 
-    `weights`: safetensors with the state dict of the factory's network, whose logits have one value for each of `classes`.
+    Preprocessing, cuts, variants and exits stay.
+
+    `weights`: safetensors with the state dict of the factory's network, whose logits have one value
+    for each of `classes`.
     Raises like `check_fittable`.
     """
     check_fittable(spec)
-    # A user's network declares its outputs, and `reading.outputs[0]` is the index of the logits.  Their axis 1 gets the new classes.
+    # A user's network declares its outputs, and `reading.outputs[0]` is the index of the logits.
+    # Their axis 1 gets the new classes.
     outputs = list(spec.own_outputs)
     if outputs and (shape := (logits := outputs[spec.reading.outputs[0]]).shape):
-        outputs[spec.reading.outputs[0]] = replace(logits, shape=(*shape[:1], len(classes), *shape[2:]))
+        outputs[spec.reading.outputs[0]] = replace(
+            logits, shape=(*shape[:1], len(classes), *shape[2:])
+        )
+
     return replace(
         spec,
         weights=str(weights),
         fitted_classes=tuple(classes),
-        arguments=spec.arguments | ({"num_classes": len(classes)} if "num_classes" in spec.arguments else {}),
+        arguments=spec.arguments
+        | ({"num_classes": len(classes)} if "num_classes" in spec.arguments else {}),
         other_models=spec.other_models if tuple(classes) == spec.classes else {},
         own_outputs=tuple(outputs),
-        num_exits=spec.num_exits if spec.has_labels else 0,  # without labelled data, nothing could train them
+        # Without labelled data, nothing could train them.
+        num_exits=spec.num_exits if spec.has_labels else 0,
         origins=spec.origins | ({"classes": ORIGIN} if spec.origins else {}),
         data_sha256=hash_data(Path(spec.dataset)) if spec.dataset and spec.data_sha256 else None,
     )

@@ -1,4 +1,6 @@
-"""A user's files in a specification: the path and hash of the data, and copies of weights, ONNX files and examples."""
+"""A user's files in a specification: the path and hash of the data, and copies of weights, ONNX
+files and examples.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from drlctl.runtime.storage.files import get_models_dir, write_atomically
 
 
 def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
-    """Apply the options that `add` and `build` share to a network's specification: name, variants, data and weights.
+    """Apply the options that `add` and `build` share to a network's specification: name, variants,
+    data and weights.
 
     Raises InvalidDataset, InvalidModel and InvalidConfig.
     """
@@ -29,7 +32,8 @@ def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> 
         source = str(Path(source).resolve())
     weights = None
     if options.weights:
-        from drlctl.runtime.models.networks.state_dicts import as_safetensors  # only factories have weights, and they need torch too
+        # Only factories have weights, and they need torch too.
+        from drlctl.runtime.models.networks.state_dicts import as_safetensors
 
         weights = import_file(as_safetensors(Path(options.weights)), ".safetensors")
     return replace(
@@ -44,7 +48,10 @@ def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> 
 
 
 def import_file(content: bytes, suffix: str, cache: Path | None = None) -> str:
-    """Keep a file beside the user's models, or those in `cache`, and return its path.  Its name is the SHA-256 of its content."""
+    """Keep a file beside the user's models, or those in `cache`, and return its path.
+
+    Its name is the SHA-256 of its content.
+    """
     path = get_models_dir(cache) / IMPORTED / f"{hashlib.sha256(content).hexdigest()}{suffix}"
     if not path.is_file():
         write_atomically(path, content)

@@ -1,8 +1,10 @@
-"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of images.
+"""The inputs of a user's network: their types, the shapes of a typical request, and the
+preprocessing of images.
 
-`own` is the type that the network itself declares for an input.  None in its shape is a variable axis, and the shape None is unknown.
-`options` are those of `drlctl models add`.  The preprocessing is merged from several Sources, each of which gives some of the Settings.
-The first source that has a setting wins.  `known` is the result so far, and `published` is what the model's maker gives.
+`own` is the type that the network itself declares for an input. None in its shape is a variable
+axis, and the shape None is unknown. `options` are those of `drlctl models add`. The preprocessing
+is merged from several Sources, each of which gives some of the Settings. The first source that has
+a setting wins. `known` is the result so far, and `published` is what the model's maker gives.
 """
 
 from __future__ import annotations
@@ -39,44 +41,81 @@ _FAMILIES = {
     "rt-detr": Settings(mean=(0.0,), std=(1.0,)),
     "torchvision": Settings(mean=(0.0,), std=(1.0,)),
 }
-"""Layout of boxes -> the usual preprocessing of such detectors.  Source: the example programs of their makers."""
+"""Layout of boxes -> the usual preprocessing of such detectors.
+
+Source: the example programs of their makers.
+"""
 
 
-def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, image: tuple[int, int] | None) -> list[TensorType]:
-    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of an image's size.
+def infer_module_inputs(
+    arrays: Mapping[str, np.ndarray], options: ModelOptions, image: tuple[int, int] | None
+) -> list[TensorType]:
+    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of an
+    image's size.
 
-    Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot carry.
+    Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot
+    carry.
     """
     if arrays:
-        return [_make_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
+        return [
+            _make_type(name, array.dtype.name, (1, *array.shape[1:]))
+            for name, array in arrays.items()
+        ]
+
     shape = options.shape or ((1, 3, *image) if image else ())
     if not shape:
-        raise InvalidConfig("the input is unknown; give images, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
-    further = [_make_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
+        raise InvalidConfig(
+            "the input is unknown; give images, arrays, or a shape like --input 1x3x224x224, or"
+            " 1x16000 for sounds"
+        )
+
+    further = [
+        _make_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()
+    ]
     return [_make_type("input", options.dtype, shape), *further]
 
 
-def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
-    """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
+def infer_typical_inputs(
+    types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH
+) -> list[TensorSpec]:
+    """The tensors of a request, for a model without arrays as examples.
 
-    `length`: for variable axes other than the first axis and those of an image.  Raises InvalidModel and InvalidConfig.
+    Variable axes are as in the options, else assumed.
+
+    `length`: for variable axes other than the first axis and those of an image. Raises InvalidModel
+    and InvalidConfig.
     """
     names = [own.name for own in types]
     if unknown := [name for name in options.further_inputs if name not in names[1:]]:
-        raise InvalidConfig(f"--input has {', '.join(unknown)}, but the graph's further inputs are {', '.join(names[1:]) or 'none'}")
-    given = {name: spec.shape for name, spec in options.further_inputs.items()} | ({names[0]: options.shape} if options.shape else {})
+        raise InvalidConfig(
+            f"--input has {', '.join(unknown)}, but the graph's further inputs are"
+            f" {', '.join(names[1:]) or 'none'}"
+        )
+
+    given = {name: spec.shape for name, spec in options.further_inputs.items()} | (
+        {names[0]: options.shape} if options.shape else {}
+    )
     length = options.shape[-1] if options.shape else length
     specs = []
     for own in types:
         if own.dtype == "text" or (own.shape is None and own.name not in given):
-            raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
+            raise InvalidModel(
+                f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with"
+                " --example FILE.npz"
+            )
         if len(own.shape or ()) == 4:
             assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
         else:
             assumed = (1, *[length] * len(own.shape or ()))
-        # Without a given shape, each variable axis takes its assumed length.  `assumed` may have a spare entry.
+
+        # Without a given shape, each variable axis takes its assumed length. `assumed` may have a
+        # spare entry.
         shape = given.get(
-            own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False))
+            own.name,
+            tuple(
+                other if fixed is None else fixed
+                for fixed, other in zip(own.shape or (), assumed, strict=False)
+            ),
         )
         if not own.allows(shape):
             raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
@@ -87,23 +126,39 @@ def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, len
 def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
     """Whether a request is one row of floats, such as [1, T] or [1, 1, T]."""
     first, *further = inputs
-    return not further and first.dtype == "float32" and sum(extent > 1 for extent in first.shape) == 1
+    return (
+        not further and first.dtype == "float32" and sum(extent > 1 for extent in first.shape) == 1
+    )
 
 
 def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
-    """The input's type, with the number of channels filled in if only `shape`, from --input, shows that they come last."""
+    """The input's type, with the number of channels filled in if only `shape`, from --input, shows
+    that they come last.
+    """
     declared = own.shape or (None,) * 4
-    if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(replace(own, shape=tuple(shape))):
+    if (
+        len(shape) == len(declared) == 4
+        and declared[3] is None
+        and is_channels_last(replace(own, shape=tuple(shape)))
+    ):
         return replace(own, shape=(*declared[:3], shape[3]))
     return own
 
 
 def can_take_images(types: Sequence[TensorType]) -> bool:
-    """Whether a network has one input that may be an image, [1, C, H, W] or [1, H, W, C] with 1 or 3 channels."""
+    """Whether a network has one input that may be an image, [1, C, H, W] or [1, H, W, C] with 1 or
+    3 channels.
+    """
     first, *further = types
     shape = first.shape or (None,) * 4
     is_numeric = first.dtype == "uint8" or first.dtype.startswith("float")
-    return not further and is_numeric and len(shape) == 4 and shape[0] in (1, None) and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
+    return (
+        not further
+        and is_numeric
+        and len(shape) == 4
+        and shape[0] in (1, None)
+        and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
+    )
 
 
 def has_three_channels(own: TensorType) -> bool:
@@ -111,7 +166,9 @@ def has_three_channels(own: TensorType) -> bool:
     return 3 in (own.shape or ())[1::2]
 
 
-def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
+def infer_pixels_input(
+    types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None
+) -> tuple[TensorSpec, bool]:
     """The specification of a network's image, uint8 [1, C, H, W], and whether its size is fixed.
 
     `size`: the size to use if it is not fixed.
@@ -121,59 +178,90 @@ def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size:
     if not can_take_images(types):
         got = ", ".join(f"{own.name} {own}" for own in types)
         raise InvalidConfig(
-            f"a network for images must have one input like 1x3x224x224 or 1x28x28x1, got {got}; give the data as arrays, in a .npz file"
+            f"a network for images must have one input like 1x3x224x224 or 1x28x28x1, got {got};"
+            " give the data as arrays, in a .npz file"
         )
+
     (own,) = types
     if options.shape and not (own.allows(options.shape) and len(options.shape) == 4):
-        raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, options.shape))}")
+        raise InvalidModel(
+            f"the input {own.name!r} is {own}, got {'x'.join(map(str, options.shape))}"
+        )
+
     _, *sides = options.shape or own.shape or (None,) * 4
     channels, height, width = (sides[2], *sides[:2]) if is_channels_last(own) else sides
     default = size or (IMAGE_SIDE, IMAGE_SIDE)
-    return TensorSpec(shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"), bool(height and width)
+    return TensorSpec(
+        shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"
+    ), bool(height and width)
 
 
 def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
-    """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's images are cropped."""
+    """The default preprocessing for settings that no source gives.
+
+    Only a classifier's or an embedding's images are cropped.
+    """
     if known.prediction_type == BOXES:
         family = _FAMILIES.get(known.boxes or "", Settings())
     else:
         family = Settings()
+
     usual = ImageSpec()
-    if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:  # for levels of 0..255, as in Caffe and OpenMMLab
+    # For levels of 0..255, as in Caffe and OpenMMLab.
+    if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:
         usual = ImageSpec(scale=1.0)
     elif channels == 3 and known.scale in (None, IMAGENET.scale):
         usual = IMAGENET
+
     order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
     fit = "crop" if known.prediction_type in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
     values = replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
-    return [Source(ASSUMED, family), Source(ASSUMED, values)]  # so the habits of a detector's family win over the general defaults
+
+    # So the habits of a detector's family win over the general defaults.
+    return [Source(ASSUMED, family), Source(ASSUMED, values)]
 
 
 def adapt_preprocessing(published: Settings, known: Settings) -> Source:
-    """The published settings that change if the size or the colour order differs from the maker's.  They override the maker's."""
+    """The published settings that change if the size or the colour order differs from the maker's.
+
+    They override the maker's.
+    """
     changes: dict[str, Any] = {}
     if published.size and published.resize and known.size and known.size != published.size:
         changes["resize"] = round(published.resize * min(known.size) / min(published.size))
     if known.colours and known.colours != (published.colours or "rgb"):
-        changes |= {name: values[::-1] for name in ("mean", "std") if (values := getattr(published, name))}
+        changes |= {
+            name: values[::-1] for name in ("mean", "std") if (values := getattr(published, name))
+        }
     return Source(ASSUMED, Settings(**changes))
 
 
 def make_image_spec(settings: Settings, own: TensorType, channels: int) -> ImageSpec:
-    """The preprocessing of complete settings, for a network with this input.  Raises InvalidConfig."""
+    """The preprocessing of complete settings, for a network with this input.
+
+    Raises InvalidConfig.
+    """
     values = {name: getattr(settings, name) for name in IMAGE_SETTINGS}
     if own.dtype == "uint8":  # the network takes the pixels as they are
         values |= {"scale": 1.0, "mean": (0.0,), "std": (1.0,)}
     if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
-        raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded image; give arrays as data")
+        raise InvalidConfig(
+            f"--bgr needs another input than {own}, which nodes cannot tell from a decoded image;"
+            " give arrays as data"
+        )
+
     for name in ("mean", "std"):
         # One value stands for all channels, so three equal ones also fit a grey image.
         values[name] = values[name][:1] if len(set(values[name])) == 1 else values[name]
+
     try:
         images = msgspec.convert(values, ImageSpec)
     except msgspec.ValidationError as exc:
-        raise InvalidConfig(f"a setting of the images is invalid: {exc}; `drlctl models add --help` has the choices") from exc
+        raise InvalidConfig(
+            f"a setting of the images is invalid: {exc}; `drlctl models add --help` has the choices"
+        ) from exc
+
     images.check_normalisation(channels)
     return images
 
@@ -182,4 +270,6 @@ def _make_type(name: str, dtype: str, shape: Sequence[int]) -> TensorType:
     try:
         return msgspec.convert({"name": name, "dtype": dtype, "shape": shape}, TensorType)
     except msgspec.ValidationError as exc:
-        raise InvalidDataset(f"the input {name!r} has the type {dtype}, which cannot be sent; use float32 or int64") from exc
+        raise InvalidDataset(
+            f"the input {name!r} has the type {dtype}, which cannot be sent; use float32 or int64"
+        ) from exc

@@ -2,12 +2,16 @@
 
 An output stays a plain tensor unless a setting, the graph or one of these assumptions applies:
 
-    a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is an image
-    binary    the only output is one number, and it comes from a sigmoid, or the data have labels, or two classes are named
-    boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --prediction-type boxes is given, and only one layout has their shapes
+    a class   the only output is [1, C], and the data have labels, or classes are named, or it is
+              called `logits`, or the input is an image
+    binary    the only output is one number, and it comes from a sigmoid, or the data have labels,
+              or two classes are named
+    boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --prediction-type
+              boxes is given, and only one layout has their shapes
     logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
 
-A `Source` is some settings with a label of their origin, which the user sees.  `merge` takes each setting from the first source with it.
+A `Source` is some settings with a label of their origin, which the user sees. `merge` takes each
+setting from the first source with it.
 """
 
 from __future__ import annotations
@@ -19,7 +23,15 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, PROBABILITIES, TENSORS, Reading
+from drlctl.runtime.artifacts.reading import (
+    BOXES,
+    CLASS,
+    LABELS,
+    LOGITS,
+    PROBABILITIES,
+    TENSORS,
+    Reading,
+)
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, describe_unknown_name
 from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, list_yolo_cells
 from drlctl.runtime.inference.quality import KINDS
@@ -28,9 +40,12 @@ from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Sourc
 GRAPH = "the graph"
 UNKNOWN = "not known"
 _NORMALISING = ("Softmax", "ZipMap")
-"""Last operators of a classifier that returns probabilities.  A ZipMap can also have other scores, which their sum shows."""
+"""Last operators of a classifier that returns probabilities.
+
+A ZipMap can also have other scores, which their sum shows.
+"""
 _EMBEDDINGS = ("embed", "feature", "hidden", "pool")
-"""Parts of the names that networks give to embeddings.  Their shapes are those of logits."""
+"""Parts of the names that networks give to embeddings. Their shapes are those of logits."""
 _SUM_TOLERANCE = 0.01
 
 
@@ -40,39 +55,55 @@ class TrialRun(NamedTuple):
     outputs: Mapping[str, np.ndarray]
     """Name of an output -> its value for one example."""
     last_operators: Mapping[str, str]
-    """Name of an output -> the last operator that changes its values.  For a PyTorch module, empty unless it returns a single number."""
+    """Name of an output -> the last operator that changes its values.
+
+    For a PyTorch module, empty unless it returns a single number.
+    """
     size: Size | None
     """The size of the network's images; None if its input is something else."""
     has_labels: bool
     """Whether the data have labels."""
 
 
-def find_meaning(given: Source, published: Sequence[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
-    """Work out what the outputs mean.  Returns all sources of settings, the strongest first, and how the outputs are read.
+def find_meaning(
+    given: Source, published: Sequence[Source], seen: TrialRun
+) -> tuple[list[Source], Reading]:
+    """Work out what the outputs mean.
 
-    The returned sources are the given and published ones, and new ones for what the trial run shows and for what is assumed.
-    `given`: the user's options.  Raises InvalidInput if the outputs cannot have this meaning.
+    Returns all sources of settings, the strongest first, and how the outputs are read.
+
+    The returned sources are the given and published ones, and new ones for what the trial run shows
+    and for what is assumed.
+    `given`: the user's options. Raises InvalidInput if the outputs cannot have this meaning.
     """
     known, _ = merge([given, *published])
     kind = _infer_kind(given.settings, known, seen)
     prediction_type = kind.settings.prediction_type or known.prediction_type
     if prediction_type not in KINDS:
-        raise InvalidConfig(describe_unknown_name("kind of prediction", str(prediction_type), sorted(KINDS)))
+        raise InvalidConfig(
+            describe_unknown_name("kind of prediction", str(prediction_type), sorted(KINDS))
+        )
+
     sources = [given, kind, *published]
     if prediction_type in (CLASS, LABELS):
         return _interpret_scores(sources, seen)
     if prediction_type == BOXES:
         return _interpret_boxes(sources, seen)
+
     names = known.output.split(",") if known.output else list(seen.outputs)
     reading = Reading(outputs=tuple(_find_index(name, seen) for name in names))
-    KINDS[str(prediction_type)].summarise([seen.outputs[name] for name in names])  # only as a check: it raises if the outputs do not fit
+    # Only as a check: it raises if the outputs do not fit.
+    KINDS[str(prediction_type)].summarise([seen.outputs[name] for name in names])
     return sources, reading
 
 
 def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
-    """Infer the kind of the prediction.  The result has no settings if another source already gives the kind.
+    """Infer the kind of the prediction.
 
-    `given`: the user's options.  `known`: these options merged with the published settings.  The first rule that applies decides.
+    The result has no settings if another source already gives the kind.
+
+    `given`: the user's options. `known`: these options merged with the published settings. The
+    first rule that applies decides.
     """
     plain_tensors = Source(UNKNOWN, Settings(prediction_type=TENSORS))
     if given.boxes and not given.prediction_type:
@@ -80,19 +111,33 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     if seen.has_labels:
         if given.prediction_type not in (None, CLASS):
             raise InvalidConfig(
-                f"--data has one class for each example, but the prediction is {given.prediction_type}; give the data with --unlabelled"
+                "--data has one class for each example, but the prediction is"
+                f" {given.prediction_type}; give the data with --unlabelled"
             )
-        return Source("the labels of --data", Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS))
+        return Source(
+            "the labels of --data",
+            Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS),
+        )
     if known.prediction_type:
         return Source(ASSUMED, Settings())
     if seen.size and _find_layout_by_name(seen):
         return Source(ASSUMED, Settings(prediction_type=BOXES))
-    if "SVMClassifier" in seen.last_operators.values():  # its label need not be the class with the highest score
+
+    # Its label need not be the class with the highest score.
+    if "SVMClassifier" in seen.last_operators.values():
         return plain_tensors
+
     name = _find_scores_name(known, seen)
-    # One of several outputs is taken for the scores only if a setting or a ZipMap points to a classifier.
-    if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
+    # One of several outputs is taken for the scores only if a setting or a ZipMap points to a
+    # classifier.
+    if name is None or not (
+        known.output
+        or len(seen.outputs) == 1
+        or known.classes
+        or seen.last_operators.get(name) == "ZipMap"
+    ):
         return plain_tensors
+
     last = seen.last_operators.get(name, "")
     if seen.outputs[name].size == 1:  # a binary classifier, a single label, or any other number
         if len(known.classes or ()) == 2 or (last == "Sigmoid" and not known.classes):
@@ -105,6 +150,7 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
         if known.classes:
             return Source(ASSUMED, Settings(prediction_type=LABELS))
         return plain_tensors
+
     is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
     if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
         return Source(ASSUMED, Settings(prediction_type=CLASS))
@@ -116,7 +162,9 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 
 
 def _find_scores_name(known: Settings, seen: TrialRun) -> str | None:
-    """The output that is named, or else the only one that can have a score for each class, or else the only single score."""
+    """The output that is named, or else the only one that can have a score for each class, or else
+    the only single score.
+    """
     names = [known.output] if known.output else list(seen.outputs)
     # The lookup uses `_find_index`, because that reports an unknown name.
     rows = [name for name in names if _is_row(list(seen.outputs.values())[_find_index(name, seen)])]
@@ -127,33 +175,62 @@ def _find_scores_name(known: Settings, seen: TrialRun) -> str | None:
 def _is_row(tensor: np.ndarray) -> bool:
     """Whether a tensor has floats [1, C], [C] or [1, C, 1, 1], or is a single float."""
     size = tensor.size
-    return tensor.dtype.kind == "f" and size > 0 and tensor.shape in {(), (size,), (1, size), (1, size, 1, 1)}
+    return (
+        tensor.dtype.kind == "f"
+        and size > 0
+        and tensor.shape in {(), (size,), (1, size), (1, size, 1, 1)}
+    )
 
 
 def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
-    """Find the output with the scores of the classes, and whether these are logits or probabilities.  `sources[0]` has the options."""
+    """Find the output with the scores of the classes, and whether these are logits or
+    probabilities.
+
+    `sources[0]` has the options.
+    """
     known, _ = merge(sources)
     name = _find_scores_name(known, seen)
     if name is None:
         raise InvalidModel(
-            f"a classifier must return one tensor of logits or probabilities [1, C], got {_format_shapes(seen)};"
-            " name it with --output, or give"
-            " --exits if they are exits; for another kind of network, give --prediction-type tensors and data without labels"
+            "a classifier must return one tensor of logits or probabilities [1, C], got"
+            f" {_format_shapes(seen)}; name it with --output, or give --exits if they are exits;"
+            " for another kind of network, give --prediction-type tensors and data without labels"
         )
+
     scores = seen.outputs[name]
     is_binary = scores.size == 1 and known.prediction_type == CLASS
     if known.classes and len(known.classes) != (2 if is_binary else scores.size):
         raise InvalidModel(
-            f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes,"
-            " or two for the single output of a binary classifier"
+            f"the network has {scores.size} outputs, got names of {len(known.classes)} classes;"
+            " give one for each with --classes, or two for the single output of a binary"
+            " classifier"
         )
-    # Signs of probabilities rank below the options, but above the published settings.  Logits are the default, and rank last.
+
+    # Signs of probabilities rank below the options, but above the published settings. Logits are
+    # the default, and rank last.
     if seen.last_operators.get(name) in ("Softmax", "Sigmoid"):
         sources = [sources[0], Source(GRAPH, Settings(scores=PROBABILITIES)), *sources[1:]]
-    elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
-        sources = [sources[0], Source("their sum of 1", Settings(scores=PROBABILITIES)), *sources[1:]]
-    sources = [*sources, Source(GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED, Settings(scores=LOGITS))]
-    return sources, replace(_make_reading(merge(sources)[0], [_find_index(name, seen)]), is_binary=is_binary)
+    elif (
+        scores.size > 1
+        and scores.min() >= 0
+        and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE
+    ):
+        sources = [
+            sources[0],
+            Source("their sum of 1", Settings(scores=PROBABILITIES)),
+            *sources[1:],
+        ]
+
+    sources = [
+        *sources,
+        Source(
+            GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED,
+            Settings(scores=LOGITS),
+        ),
+    ]
+    return sources, replace(
+        _make_reading(merge(sources)[0], [_find_index(name, seen)]), is_binary=is_binary
+    )
 
 
 # ----------------------------------------------------------------
@@ -162,43 +239,65 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
 
 def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     if seen.size is None:
-        raise InvalidModel("boxes need a network for images; give images as data, or --prediction-type tensors")
+        raise InvalidModel(
+            "boxes need a network for images; give images as data, or --prediction-type tensors"
+        )
+
     known, _ = merge(sources)
     name = known.boxes or _find_layout_by_name(seen) or _find_layout_by_shape(seen, seen.size)
     if name not in LAYOUTS:
         layouts = "; ".join(f"{name}: {layout.shapes}" for name, layout in LAYOUTS.items())
         raise InvalidModel(
-            f"name the layout of a detector's prediction with --boxes, got {name!r} and {_format_shapes(seen)}. Layouts are {layouts}"
+            f"name the layout of a detector's prediction with --boxes, got {name!r} and"
+            f" {_format_shapes(seen)}. Layouts are {layouts}"
         )
+
     layout = LAYOUTS[name]
     default = Reading()
     overlap = default.max_overlap if layout.has_duplicates else 1.0
-    sources = [*sources, Source(ASSUMED, Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap))]
+    sources = [
+        *sources,
+        Source(
+            ASSUMED,
+            Settings(boxes=name, min_confidence=default.min_confidence, max_overlap=overlap),
+        ),
+    ]
     names = known.output.split(",") if known.output else _list_layout_outputs(name, seen)
     reading = _make_reading(merge(sources)[0], [_find_index(each, seen) for each in names])
-    find_objects(list(seen.outputs.values()), reading, seen.size)  # only as a check: it raises if the layout does not fit
+
+    # Only as a check: it raises if the layout does not fit.
+    find_objects(list(seen.outputs.values()), reading, seen.size)
     if known.classes and layout.classes:
         axis, num_not_classes = layout.classes
         count = seen.outputs[names[0]].shape[axis] - num_not_classes
         if count != len(known.classes):
-            raise InvalidModel(f"the detector has {count} classes in {layout.shapes}; got names of {len(known.classes)}")
+            raise InvalidModel(
+                f"the detector has {count} classes in {layout.shapes}; got names of"
+                f" {len(known.classes)}"
+            )
     return sources, reading
 
 
 def _list_layout_outputs(name: str, seen: TrialRun) -> list[str]:
     """Names of the outputs that a layout reads."""
     layout = LAYOUTS[name]
-    found = [next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs]
+    found = [
+        next((each for each in choices if each in seen.outputs), "") for choices in layout.outputs
+    ]
     if not all(found):
         raise InvalidModel(
-            f"the layout {name} has {layout.shapes}, got {_format_shapes(seen)}; name these outputs in this order: --output A,B"
+            f"the layout {name} has {layout.shapes}, got {_format_shapes(seen)}; name these outputs"
+            " in this order: --output A,B"
         )
     return found or list(seen.outputs)[: layout.num_unnamed]
 
 
 def _find_layout_by_name(seen: TrialRun) -> str | None:
     """The layout whose names the outputs have."""
-    if seen.outputs.keys() == {"scores", "boxes"} and seen.last_operators.get("scores") == "Softmax":
+    if (
+        seen.outputs.keys() == {"scores", "boxes"}
+        and seen.last_operators.get("scores") == "Softmax"
+    ):
         return "ssd"
     if seen.outputs.keys() >= {"detection_boxes", "detection_classes", "detection_scores"}:
         return "tensorflow"
@@ -208,14 +307,23 @@ def _find_layout_by_name(seen: TrialRun) -> str | None:
 
 
 def _find_layout_by_shape(seen: TrialRun, size: Size) -> str | None:
-    """The only layout with the shape of the only output.  [1, N, 5 + K] with a candidate for each cell may be decoded or not."""
+    """The only layout with the shape of the only output.
+
+    [1, N, 5 + K] with a candidate for each cell may be decoded or not.
+    """
     first, *others = seen.outputs.values()
     if others or first.ndim < 2:
         return None
+
     rows, columns = first.shape[-2:]
     cells = len(list_yolo_cells(size))
-    # YOLOv8 has a column for each cell of its grids, and YOLOv5 three rows.  Finished objects are rows of 6 or 7 values.
-    fitting = {"yolov8": columns == cells, "yolov5": rows == 3 * cells, "rows": columns == 6 and rows not in (cells, 3 * cells)}
+    # YOLOv8 has a column for each cell of its grids, and YOLOv5 three rows. Finished objects are
+    # rows of 6 or 7 values.
+    fitting = {
+        "yolov8": columns == cells,
+        "yolov5": rows == 3 * cells,
+        "rows": columns == 6 and rows not in (cells, 3 * cells),
+    }
     fitting["yolo-nas"] = first.ndim == 2 and columns == 7
     names = [name for name, fits in fitting.items() if fits]
     return names[0] if len(names) == 1 else None
@@ -229,18 +337,26 @@ def _make_reading(settings: Settings, outputs: Sequence[int]) -> Reading:
         names = ["boxes", "min_confidence", "max_overlap"]
     else:
         names = ["scores"]
+
     try:
-        return msgspec.convert({"outputs": outputs} | {name: getattr(settings, name) for name in names}, Reading)
+        return msgspec.convert(
+            {"outputs": outputs} | {name: getattr(settings, name) for name in names}, Reading
+        )
     except msgspec.ValidationError as exc:
-        raise InvalidConfig(f"a setting of the outputs is invalid: {exc}; `drlctl models add --help` has the choices") from exc
+        raise InvalidConfig(
+            f"a setting of the outputs is invalid: {exc}; `drlctl models add --help` has the"
+            " choices"
+        ) from exc
 
 
 def _find_index(name: str, seen: TrialRun) -> int:
-    """The position of a named output.  Raises InvalidInput for an output that does not exist."""
+    """The position of a named output. Raises InvalidInput for an output that does not exist."""
     if name not in seen.outputs:
         raise InvalidInput(describe_unknown_name("output", name, list(seen.outputs)))
     return list(seen.outputs).index(name)
 
 
 def _format_shapes(seen: TrialRun) -> str:
-    return ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in seen.outputs.items())
+    return ", ".join(
+        f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in seen.outputs.items()
+    )

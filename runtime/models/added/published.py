@@ -1,8 +1,10 @@
-"""Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of an ONNX file.
+"""Settings that a model's maker has published: in the configuration files of transformers and timm,
+or in the metadata of an ONNX file.
 
-The settings describe a model's preprocessing and the meaning of its outputs.  A `Source` is some settings with a label of their origin,
-which the user sees.  Of two sources with the same setting, the earlier one counts.
-If drlctl cannot reproduce a step of the maker's preprocessing, the nearest settings have the origin ASSUMED, or are left out.
+The settings describe a model's preprocessing and the meaning of its outputs. A `Source` is some
+settings with a label of their origin, which the user sees. Of two sources with the same setting,
+the earlier one counts. If drlctl cannot reproduce a step of the maker's preprocessing, the nearest
+settings have the origin ASSUMED, or are left out.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ METADATA = "metadata of Ultralytics"
 
 T = TypeVar("T")
 Side = Annotated[int, Meta(gt=0, le=2**14)]
-Pair = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]  # msgspec 0.23 crashes on Side | tuple[Side, Side] | Struct
+# msgspec 0.23 crashes on Side | tuple[Side, Side] | Struct.
+Pair = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]
 Channels = Annotated[int, Meta(gt=0, le=2**10)]
 Number = Annotated[float, Meta(ge=-1e6, le=1e6)]
 Positive = Annotated[float, Meta(ge=1e-6, le=1e6)]
@@ -45,9 +48,11 @@ Share = Annotated[float, Meta(ge=0.01, le=2)]
 
 
 def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list[Source]:
-    """The settings in the metadata of an ONNX file and in a model's folder, the most specific first.
+    """The settings in the metadata of an ONNX file and in a model's folder, the most specific
+    first.
 
-    Raises InvalidModel for a value of the wrong type.  A `config.json` of another program is ignored.
+    Raises InvalidModel for a value of the wrong type. A `config.json` of another program is
+    ignored.
     """
     sources = _read_ultralytics(metadata) or _find_class_names(metadata)
     if folder is not None:
@@ -57,13 +62,22 @@ def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) ->
         if "pretrained_cfg" in config:
             sources += _read_timm(_convert(config, _Timm, folder / CONFIG))
         elif config.keys() & {"architectures", "id2label"}:
-            sources.append(Source(CONFIG, _infer_meaning(_convert(config, _Transformers, folder / CONFIG))))
+            sources.append(
+                Source(CONFIG, _infer_meaning(_convert(config, _Transformers, folder / CONFIG)))
+            )
+
     # The sort is stable, so it only moves the assumed settings to the end.
-    return sorted((source for source in sources if source.settings != Settings()), key=lambda source: source.origin == ASSUMED)
+    return sorted(
+        (source for source in sources if source.settings != Settings()),
+        key=lambda source: source.origin == ASSUMED,
+    )
 
 
 def find_config_folder(onnx_file: Path) -> Path:
-    """The folder with the configuration of an ONNX file.  Links are not resolved, because the hub's cache consists of links."""
+    """The folder with the configuration of an ONNX file.
+
+    Links are not resolved, because the hub's cache consists of links.
+    """
     folder = onnx_file.absolute().parent
     has_own = (folder / CONFIG).is_file() or (folder / PREPROCESSOR).is_file()
     if folder.name == "onnx" and not has_own:
@@ -72,7 +86,10 @@ def find_config_folder(onnx_file: Path) -> Path:
 
 
 def read_config(folder: Path) -> dict[str, Any]:
-    """The content of a folder's `config.json`.  Empty if there is none, or if it is no JSON object."""
+    """The content of a folder's `config.json`.
+
+    Empty if there is none, or if it is no JSON object.
+    """
     try:
         if (folder / CONFIG).is_file():
             return _read(folder / CONFIG)
@@ -87,7 +104,10 @@ def _read(path: Path) -> dict[str, Any]:
 
 
 def _parse(path: Path, kind: type[T]) -> T:
-    """The content of a JSON file.  Python's parser is needed, because transformers writes `Infinity`."""
+    """The content of a JSON file.
+
+    Python's parser is needed, because transformers writes `Infinity`.
+    """
     try:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError, RecursionError) as exc:
@@ -103,10 +123,15 @@ def _convert(content: object, kind: type[T], place: object) -> T:
 
 
 def _order_names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
-    """Names in the order of their numbers.  None if the numbers have gaps, or the names are the placeholders of transformers."""
+    """Names in the order of their numbers.
+
+    None if the numbers have gaps, or the names are the placeholders of transformers.
+    """
     if isinstance(labels, list):
         labels = dict(enumerate(labels))
-    if sorted(labels) != list(range(len(labels))) or all(name == f"LABEL_{number}" for number, name in labels.items()):
+    if sorted(labels) != list(range(len(labels))) or all(
+        name == f"LABEL_{number}" for number, name in labels.items()
+    ):
         return None
     return tuple(labels[number] for number in range(len(labels)))
 
@@ -143,16 +168,21 @@ class _Processor(Struct, frozen=True):
 
 _HALF = {"image_mean": 0.5, "image_std": 0.5}
 _IMAGENET = {"image_mean": (0.485, 0.456, 0.406), "image_std": (0.229, 0.224, 0.225)}
-_OPENAI = {"image_mean": (0.48145466, 0.4578275, 0.40821073), "image_std": (0.26862954, 0.26130258, 0.27577711)}
+_OPENAI = {
+    "image_mean": (0.48145466, 0.4578275, 0.40821073),
+    "image_std": (0.26862954, 0.26130258, 0.27577711),
+}
 _DEFAULTS: dict[str, dict[str, Any]] = {
     name: defaults
     for names, defaults in {
         "vit": _HALF | {"size": (224, 224), "resample": 2},
         "beit siglip": _HALF | {"size": (224, 224), "resample": 3},
         "deit": _HALF | {"size": (256, 256), "resample": 3, "do_center_crop": True},
-        "bit clip": _OPENAI | {"size": {"shortest_edge": 224}, "resample": 3, "do_center_crop": True},
+        "bit clip": _OPENAI
+        | {"size": {"shortest_edge": 224}, "resample": 3, "do_center_crop": True},
         "convnext": _HALF | {"size": {"shortest_edge": 384}, "resample": 3},
-        "mobilenetv1 mobilenetv2": _HALF | {"size": {"shortest_edge": 256}, "resample": 2, "do_center_crop": True},
+        "mobilenetv1 mobilenetv2": _HALF
+        | {"size": {"shortest_edge": 256}, "resample": 2, "do_center_crop": True},
         "mobilevit": {
             "size": {"shortest_edge": 224},
             "resample": 3,
@@ -161,14 +191,18 @@ _DEFAULTS: dict[str, dict[str, Any]] = {
             "do_flip_channel_order": True,
         },
         "segformer": _IMAGENET | {"size": (512, 512), "resample": 2},
-        "detr conditionaldetr deformabledetr yolos": _IMAGENET | {"size": {"shortest_edge": 800, "longest_edge": 1333}, "resample": 2},
+        "detr conditionaldetr deformabledetr yolos": _IMAGENET
+        | {"size": {"shortest_edge": 800, "longest_edge": 1333}, "resample": 2},
         "rtdetr": _IMAGENET | {"size": (640, 640), "resample": 2, "do_normalize": False},
     }.items()
     for name in names.split()
 }
-"""Image processors whose steps are known -> their defaults.  Source: their classes in transformers 5.27."""
+"""Image processors whose steps are known -> their defaults.
+
+Source: their classes in transformers 5.27.
+"""
 _RESAMPLE = {0: "nearest", 1: "lanczos", 2: "bilinear", 3: "bicubic"}
-"""Number of a resampling filter -> its name.  Source: `PIL.Image.Resampling`."""
+"""Number of a resampling filter -> its name. Source: `PIL.Image.Resampling`."""
 _CONVNEXT_STRETCHES = 384
 """From this size on, ConvNextImageProcessor does not crop."""
 
@@ -179,23 +213,36 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
         key = "image_processor_type"
     else:
         key = "feature_extractor_type"
+
     named = _convert(content.get(key, ""), str, f"{key} in {path}")
-    # A key of _DEFAULTS: "ViTImageProcessorFast" gives "vit", and the model type "rt_detr" gives "rtdetr".
+    # A key of _DEFAULTS: "ViTImageProcessorFast" gives "vit", and the model type "rt_detr" gives
+    # "rtdetr".
     kind = re.sub(r"(ImageProcessor|FeatureExtractor).*|_", "", named or model_type).lower()
     defaults = _DEFAULTS.get(kind, {})
     processor = _convert(defaults | content, _Processor, path)
     if kind == "wav2vec2":
-        return [Source(PREPROCESSOR, Settings(sampling_rate_hz=processor.sampling_rate, standardise=processor.do_normalize))]
+        return [
+            Source(
+                PREPROCESSOR,
+                Settings(
+                    sampling_rate_hz=processor.sampling_rate, standardise=processor.do_normalize
+                ),
+            )
+        ]
     if not defaults and not content.keys() & {"size", "image_mean"}:
         return []
     if kind == "mobilevit":
         processor = replace(processor, do_normalize=False)  # it has no such step
+
     geometry, exact = _infer_geometry(processor, kind)
     interpolation = None if processor.resample is None else _RESAMPLE.get(processor.resample)
     may_have_own_steps = bool(named) and not defaults
     return [
         Source(PREPROCESSOR if exact and defaults else ASSUMED, geometry),
-        Source(ASSUMED if may_have_own_steps else PREPROCESSOR, replace(_infer_normalisation(processor), interpolation=interpolation)),
+        Source(
+            ASSUMED if may_have_own_steps else PREPROCESSOR,
+            replace(_infer_normalisation(processor), interpolation=interpolation),
+        ),
     ]
 
 
@@ -203,31 +250,51 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     """The settings for resizing and cropping, and whether they give exactly the processor's image."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
-    # A single number is the shorter side if the processor's default is one too.  Those defaults are the dictionaries.
-    size = _as_size(processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict))
+    # A single number is the shorter side if the processor's default is one too. Those defaults are
+    # the dictionaries.
+    size = _as_size(
+        processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict)
+    )
     if processor.do_center_crop:
         crop = _get_sides(_as_size(processor.crop_size, square=True))
     else:
         crop = None
-    # Settings cannot express padding, a limit on the longer side, or a crop without height and width.
-    plain = processor.pad_size is None and size.longest_edge is None and (crop is not None or not processor.do_center_crop)
+
+    # Settings cannot express padding, a limit on the longer side, or a crop without height and
+    # width.
+    plain = (
+        processor.pad_size is None
+        and size.longest_edge is None
+        and (crop is not None or not processor.do_center_crop)
+    )
     if sides := _get_sides(size):
         if crop in {None, sides}:
             return Settings(size=sides, fit="stretch"), plain
-        return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False  # it stretches, and then crops
+        # It stretches, and then crops.
+        return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False
+
     side = size.shortest_edge
     if side is None:
         return Settings(), False
     if crop:
-        return Settings(size=crop, fit="crop", resize=side, rounding="down"), plain and side >= max(crop) and kind != "convnext"
+        return Settings(size=crop, fit="crop", resize=side, rounding="down"), plain and side >= max(
+            crop
+        ) and kind != "convnext"
     if kind == "convnext" and side < _CONVNEXT_STRETCHES:
         resize = int(side / processor.crop_pct)
-        return Settings(size=(side, side), fit="crop", resize=resize, rounding="down"), plain and resize >= side
-    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"  # the others keep each image's proportions
+        return Settings(
+            size=(side, side), fit="crop", resize=resize, rounding="down"
+        ), plain and resize >= side
+
+    # The others keep each image's proportions.
+    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"
 
 
 def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
-    """Convert to a `_Size`.  `square`: whether a single number means both sides; otherwise it is the shorter side."""
+    """Convert to a `_Size`.
+
+    `square`: whether a single number means both sides; otherwise it is the shorter side.
+    """
     if isinstance(size, int):
         if square:
             return _Size(size, size)
@@ -273,11 +340,24 @@ class _Transformers(Struct, frozen=True):
 
 _BOXES = {
     **dict.fromkeys(("detr", "table-transformer", "yolos"), "detr"),
-    **dict.fromkeys(("conditional_detr", "d_fine", "deformable_detr", "rt_detr", "rt_detr_v2"), "rt-detr"),
+    **dict.fromkeys(
+        ("conditional_detr", "d_fine", "deformable_detr", "rt_detr", "rt_detr_v2"), "rt-detr"
+    ),
 }
-"""Type of a detector -> layout of its boxes.  Source: `post_process_object_detection` of its processor, whose threshold is 0.5."""
+"""Type of a detector -> layout of its boxes.
+
+Source: `post_process_object_detection` of its processor, whose threshold is 0.5.
+"""
 _PREDICTION_TYPES = {
-    **dict.fromkeys(("AudioClassification", "ImageClassification", "ImageClassificationWithTeacher", "SequenceClassification"), "class"),
+    **dict.fromkeys(
+        (
+            "AudioClassification",
+            "ImageClassification",
+            "ImageClassificationWithTeacher",
+            "SequenceClassification",
+        ),
+        "class",
+    ),
     **dict.fromkeys(("CTC", "TokenClassification"), "sequence"),
     "SemanticSegmentation": "map",
 }
@@ -288,9 +368,17 @@ def _infer_meaning(config: _Transformers) -> Settings:
     classes = _order_names(config.id2label)
     if not config.architectures:
         return Settings(classes=classes)
+
     task = config.architectures[0].rpartition("For")[2]
     if task == "ObjectDetection" and config.model_type in _BOXES:
-        return Settings(prediction_type="boxes", boxes=_BOXES[config.model_type], classes=classes, min_confidence=0.5, max_overlap=1.0)
+        return Settings(
+            prediction_type="boxes",
+            boxes=_BOXES[config.model_type],
+            classes=classes,
+            min_confidence=0.5,
+            max_overlap=1.0,
+        )
+
     prediction_type = _PREDICTION_TYPES.get(task)
     if prediction_type == "class" and config.problem_type == "multi_label_classification":
         prediction_type = "labels"
@@ -298,7 +386,10 @@ def _infer_meaning(config: _Transformers) -> Settings:
         prediction_type is None or config.problem_type == "regression" or len(config.id2label) == 1
     ):  # one output may be a score of any kind
         return Settings(prediction_type="tensors")
-    return Settings(prediction_type=prediction_type, output="logits", scores="logits", classes=classes)
+
+    return Settings(
+        prediction_type=prediction_type, output="logits", scores="logits", classes=classes
+    )
 
 
 # ----------------------------------------------------------------
@@ -306,22 +397,35 @@ def _infer_meaning(config: _Transformers) -> Settings:
 
 
 def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
-    """The mode of a sentence embedding's pooling, followed by "Normalize" if it has that step.  Empty if the folder declares no pooling.
+    """The mode of a sentence embedding's pooling, followed by "Normalize" if it has that step.
 
-    Raises InvalidModel for other steps or modes, because the embedding would not be the maker's without them.
+    Empty if the folder declares no pooling.
+
+    Raises InvalidModel for other steps or modes, because the embedding would not be the maker's
+    without them.
     """
     if not (folder / MODULES).is_file():
         return ()
-    steps = [str(module.get("type")).rpartition(".")[2] for module in _parse(folder / MODULES, list[dict[str, Any]])]
+    steps = [
+        str(module.get("type")).rpartition(".")[2]
+        for module in _parse(folder / MODULES, list[dict[str, Any]])
+    ]
     if "Pooling" not in steps:
         return ()
+
     config = _read(folder / POOLING)
-    flags = "+".join(key for key in config if key.startswith("pooling_mode_") and config[key])  # older versions have one for each mode
+    # Older versions have one for each mode.
+    flags = "+".join(key for key in config if key.startswith("pooling_mode_") and config[key])
     mode = re.sub("pooling_mode_|_tokens?", "", str(config.get("pooling_mode", flags)))
-    if mode not in known_modes or steps[2:] not in ([], ["Normalize"]) or not config.get("include_prompt", True):
+    if (
+        mode not in known_modes
+        or steps[2:] not in ([], ["Normalize"])
+        or not config.get("include_prompt", True)
+    ):
         raise InvalidModel(
-            f"drlctl pools all tokens in one mode and normalises, but {folder / MODULES} has the steps {steps} with {config}; export the"
-            " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --prediction-type tensors"
+            f"drlctl pools all tokens in one mode and normalises, but {folder / MODULES} has the"
+            f" steps {steps} with {config}; export the whole model to ONNX with an output"
+            " sentence_embedding, or take the vectors of the tokens with --prediction-type tensors"
         )
     return mode, *steps[2:]
 
@@ -352,12 +456,19 @@ def read_text_settings(folder: Path, tokenizer: bytes) -> TextInput:
     """How the maker's pipeline uses this compressed tokenizer. Raises InvalidModel."""
     config = _read_merged(folder, (CONFIG, TOKENIZER_CONFIG), _TokenizerConfig)
     sentence = _read_merged(folder, SENTENCE_CONFIGS, _SentenceConfig)
-    limits = (sentence.max_seq_length or config.model_max_length, config.max_position_embeddings, MAX_TOKENS)
+    limits = (
+        sentence.max_seq_length or config.model_max_length,
+        config.max_position_embeddings,
+        MAX_TOKENS,
+    )
     values = {
         "tokenizer": tokenizer,
-        "max_tokens": int(min(limit for limit in limits if limit > 0)),  # some write -1 for no limit
+        # Some write -1 for no limit.
+        "max_tokens": int(min(limit for limit in limits if limit > 0)),
         "truncation_side": config.truncation_side,
-        "pad_token": config.pad_token if isinstance(config.pad_token, str) else config.pad_token.content,
+        "pad_token": config.pad_token
+        if isinstance(config.pad_token, str)
+        else config.pad_token.content,
         "prefix": sentence.prompts.get(sentence.default_prompt_name) or "",
         "is_lower_case": sentence.do_lower_case,
     }
@@ -394,7 +505,10 @@ class _Timm(Struct, frozen=True):
 
 
 def _read_timm(config: _Timm) -> list[Source]:
-    """The settings in a configuration of timm.  Source: `timm.data.transforms_factory.transforms_imagenet_eval`."""
+    """The settings in a configuration of timm.
+
+    Source: `timm.data.transforms_factory.transforms_imagenet_eval`.
+    """
     given = config.pretrained_cfg
     size = given.input_size[1:]
     if given.crop_mode == "squash" and given.crop_pct == 1:
@@ -402,18 +516,36 @@ def _read_timm(config: _Timm) -> list[Source]:
     else:
         exact = given.crop_mode == "center" and size[0] == size[1] and given.crop_pct <= 1
         resize = math.floor(min(size) / given.crop_pct)
-        geometry = Source(CONFIG if exact else ASSUMED, Settings(size=size, fit="crop", resize=resize, rounding="even"))
+        geometry = Source(
+            CONFIG if exact else ASSUMED,
+            Settings(size=size, fit="crop", resize=resize, rounding="even"),
+        )
+
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None
-    rest = Settings(interpolation=interpolation, colours="rgb", scale=1 / 255, mean=given.mean, std=given.std, prediction_type="tensors")
+    rest = Settings(
+        interpolation=interpolation,
+        colours="rgb",
+        scale=1 / 255,
+        mean=given.mean,
+        std=given.std,
+        prediction_type="tensors",
+    )
     if config.num_classes > 1:
         rest = replace(
-            rest, prediction_type="class", scores="logits", classes=_order_names(config.label_names) or _find_imagenet_names(config)
+            rest,
+            prediction_type="class",
+            scores="logits",
+            classes=_order_names(config.label_names) or _find_imagenet_names(config),
         )
     return [geometry, Source(CONFIG, rest)]
 
 
 def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
-    """The names that timm has for a network whose tag ends with a part of ImageNet, such as "a1_in1k".  None without timm."""
+    """The names that timm has for a network whose tag ends with a part of ImageNet, such as
+    "a1_in1k".
+
+    None without timm.
+    """
     if not re.search(r"in\d+k(_\d+)?$", config.pretrained_cfg.tag or ""):
         return None
     try:
@@ -430,24 +562,41 @@ def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
 # Metadata of the ONNX file
 
 _NAMES_KEY = re.compile(
-    r"((class|label)[_ -]?)?(names|labels)|classes|categories|id2label|label2id|idx_to_class|class_to_idx|class_indices", re.IGNORECASE
+    r"((class|label)[_"
+    r" -]?)?(names|labels)|classes|categories|id2label|label2id|idx_to_class|class_to_idx|class_indices",
+    re.IGNORECASE,
 )
 _NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)
 """The errors of `ast.literal_eval`."""
 
 
 def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
-    """The class names under the usual keys.  These keys are not standardised, so unreadable content causes only a warning."""
+    """The class names under the usual keys.
+
+    These keys are not standardised, so unreadable content causes only a warning.
+    """
     for key in filter(_NAMES_KEY.fullmatch, metadata):
         try:
-            return [Source("the metadata", Settings(classes=_order_names(_parse_names(metadata[key].strip()))))]
+            return [
+                Source(
+                    "the metadata",
+                    Settings(classes=_order_names(_parse_names(metadata[key].strip()))),
+                )
+            ]
         except (*_NO_LITERAL, msgspec.ValidationError) as exc:
-            log.warning("cannot read names of classes from %r in the metadata: %s; give them with --classes", key, exc)
+            log.warning(
+                "cannot read names of classes from %r in the metadata: %s; give them with"
+                " --classes",
+                key,
+                exc,
+            )
     return []
 
 
 def _parse_names(text: str) -> list[str] | dict[int, str]:
-    """Names on lines or between commas, or in JSON or Python: a list, a map from numbers, or a map to numbers."""
+    """Names on lines or between commas, or in JSON or Python: a list, a map from numbers, or a map
+    to numbers.
+    """
     for separator in "\n,":
         if separator in text and text[0] not in "[({'\"":
             return [name.strip() for name in text.split(separator)]
@@ -479,25 +628,40 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
         except InvalidModel:
             raise
         except _NO_LITERAL as exc:
-            raise InvalidModel(f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model again") from exc
+            raise InvalidModel(
+                f"{place} must be a Python literal, got {metadata[key][:40]!r}; export the model"
+                " again"
+            ) from exc
 
     size = read_entry("imgsz", tuple[Side, Side])
     classes = _order_names(read_entry("names", dict[int, str]))
     channels = read_entry("channels", Channels, "3")
-    settings = Settings(size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels)
+    settings = Settings(
+        size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels
+    )
     if metadata["task"] == "classify":
         if size[0] == size[1]:
             fit = Settings(fit="crop", resize=size[0], rounding="even")
         else:
             fit = Settings(fit="stretch")
-        settings = replace(settings, interpolation="bilinear", prediction_type="class", scores="probabilities", classes=classes)
+        settings = replace(
+            settings,
+            interpolation="bilinear",
+            prediction_type="class",
+            scores="probabilities",
+            classes=classes,
+        )
         return [Source(METADATA, fit), Source(METADATA, settings)]
     settings = replace(settings, interpolation="opencv", prediction_type="tensors")
-    if re.search("rt-?detr", metadata.get("head", "") + metadata.get("description", ""), re.IGNORECASE):
+    if re.search(
+        "rt-?detr", metadata.get("head", "") + metadata.get("description", ""), re.IGNORECASE
+    ):
         return [Source(METADATA, replace(settings, fit="stretch"))]
     settings = replace(settings, fit="letterbox", padding=114)
     if metadata["task"] == "detect":
-        has_no_duplicates = read_entry("end2end", bool, "False") or read_entry("args", dict[str, Any], "{}").get("nms")
+        has_no_duplicates = read_entry("end2end", bool, "False") or read_entry(
+            "args", dict[str, Any], "{}"
+        ).get("nms")
         settings = replace(settings, prediction_type="boxes", classes=classes, min_confidence=0.25)
         if has_no_duplicates:
             settings = replace(settings, boxes="rows", max_overlap=1.0)

@@ -1,4 +1,6 @@
-"""The name and the fingerprint of an ONNX file or a hub model, by which a command finds the model that was prepared from it."""
+"""The name and the fingerprint of an ONNX file or a hub model, by which a command finds the model
+that was prepared from it.
+"""
 
 from __future__ import annotations
 
@@ -20,23 +22,32 @@ def is_source(target: str) -> bool:
 
 
 def name_source(target: str) -> str:
-    """The default name of its model: the file's stem, or the repository's name.  A name of the zoo gets a suffix: resnet.onnx."""
+    """The default name of its model: the file's stem, or the repository's name.
+
+    A name of the zoo gets a suffix: resnet.onnx.
+    """
     name = hub.parse_target(target)["name"] if target.startswith(hub.SCHEME) else Path(target).stem
     return make_valid_name(f"{name}.onnx" if name in ZOO else name)
 
 
 def name_target(target: str, options: ModelOptions) -> str:
-    """The default name of any network that can be added: a source, an architecture of the zoo, or a factory."""
+    """The default name of any network that can be added: a source, an architecture of the zoo, or a
+    factory.
+    """
     if target.startswith(hub.SCHEME) or os.path.isfile(target):
         return name_source(target)
     if target in ZOO:
-        return make_valid_name(make_default_name(target, options.data or options.unlabelled or "added"))
+        return make_valid_name(
+            make_default_name(target, options.data or options.unlabelled or "added")
+        )
     module, _, name = target.rpartition(":")
     return make_valid_name(f"{module}.{name}" if name in ZOO else name)
 
 
 def locate_source(target: str) -> str:
-    """What all versions of a network have in common: its absolute path, its place on the hub, or its factory."""
+    """What all versions of a network have in common: its absolute path, its place on the hub, or
+    its factory.
+    """
     if target.startswith(hub.SCHEME):
         parts = hub.parse_target(target)
         return f"{hub.SCHEME}{parts['repository']}/{parts['path'] or ''}"
@@ -44,13 +55,16 @@ def locate_source(target: str) -> str:
 
 
 def fingerprint_source(target: str) -> str:
-    """The hashes of an ONNX file, its external weights and its configuration.  Raises OSError.
+    """The hashes of an ONNX file, its external weights and its configuration. Raises OSError.
 
-    A file whose weights are not beside it has no hash, so it always counts as changed.
-    A hub model counts by its name, so that it starts without a connection.  `drlctl models add` fetches a newer revision.
+    A file whose weights are not beside it has no hash, so it always counts as changed. A hub model
+    counts by its name, so that it starts without a connection. `drlctl models add` fetches a newer
+    revision.
     """
     if target.startswith(hub.SCHEME):
         return target
     path = Path(target)
-    configurations = filter(Path.is_file, map(find_config_folder(path).joinpath, hub.CONFIGURATIONS))
+    configurations = filter(
+        Path.is_file, map(find_config_folder(path).joinpath, hub.CONFIGURATIONS)
+    )
     return " ".join([hash_source(path) or token_hex(), *map(hash_data, configurations)])

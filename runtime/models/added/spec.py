@@ -1,15 +1,18 @@
-"""The specification of a user's trained network, from the options, from what its maker has published, and from one run.
+"""The specification of a user's trained network, from the options, from what its maker has
+published, and from one run.
 
-`drlctl models add` calls `add_spec`, and builds the model from the result.  The steps are:
+`drlctl models add` calls `add_spec`, and builds the model from the result. The steps are:
     1. Find the network, and the settings that its maker has published (published.py).
     2. Find the user's examples: images, sounds, texts or arrays.
     3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
     4. Run the network once, and work out what its outputs mean (meaning.py).
-    5. Complete the preprocessing of images, refuse options without an effect, and choose the variants.
+    5. Complete the preprocessing of images, refuse options without an effect, and choose the
+       variants.
 
-Settings travel as lists of `Source`, in which the first source with a value wins.  An ONNX file needs no torch.
-A network's own inputs are the tensors that it takes itself.  A request may differ from them: its image is still to be normalised.
-`Settings.fit` says how an image gets the input's size, whereas `ModelSpec.fit` has the settings of training.
+Settings travel as lists of `Source`, in which the first source with a value wins. An ONNX file
+needs no torch. A network's own inputs are the tensors that it takes itself. A request may differ
+from them: its image is still to be normalised. `Settings.fit` says how an image gets the input's
+size, whereas `ModelSpec.fit` has the settings of training.
 """
 
 from __future__ import annotations
@@ -52,10 +55,20 @@ from drlctl.runtime.models.added.inputs import (
     mark_channel_axis,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
-from drlctl.runtime.models.added.published import find_config_folder, read_pooling, read_published_settings, select_metadata
+from drlctl.runtime.models.added.published import (
+    find_config_folder,
+    read_pooling,
+    read_published_settings,
+    select_metadata,
+)
 from drlctl.runtime.models.added.sources import name_target
 from drlctl.runtime.models.datasets import check_exists, check_labelled
-from drlctl.runtime.models.datasets.arrays import Arrays, is_array_file, read_arrays, split_by_example
+from drlctl.runtime.models.datasets.arrays import (
+    Arrays,
+    is_array_file,
+    read_arrays,
+    split_by_example,
+)
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import list_images
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
@@ -72,16 +85,33 @@ from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
 RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
-"""The sides of lower resolutions relative to the model's, and the multiple to which they are rounded, which is most networks' stride."""
+"""The sides of lower resolutions relative to the model's, and the multiple to which they are
+rounded, which is most networks' stride.
+"""
 HUB_FACTORY = f"{hub.__name__}:network"
 MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
-"""int8 is built for so many convolutions, or matrix products with so many weights.  Smaller ones gain less than the conversions cost."""
-_MEANING = ("prediction_type", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
+"""int8 is built for so many convolutions, or matrix products with so many weights.
+
+Smaller ones gain less than the conversions cost.
+"""
+_MEANING = (
+    "prediction_type",
+    "output",
+    "scores",
+    "classes",
+    "boxes",
+    "min_confidence",
+    "max_overlap",
+)
 """The settings that say what the outputs mean."""
 
 
 class _Network(NamedTuple):
-    """A user's network: an ONNX model, or a factory, which is a function that makes a PyTorch module.  `model` is None for a factory."""
+    """A user's network: an ONNX model, or a factory, which is a function that makes a PyTorch
+    module.
+
+    `model` is None for a factory.
+    """
 
     published: list[Source]
     model: onnx.ModelProto | None = None
@@ -95,7 +125,7 @@ class _Network(NamedTuple):
 
 
 class _Data(NamedTuple):
-    """A user's examples.  At most one of `arrays`, `sounds` and `has_images` is set."""
+    """A user's examples. At most one of `arrays`, `sounds` and `has_images` is set."""
 
     source: str
     arrays: Arrays | None
@@ -104,7 +134,9 @@ class _Data(NamedTuple):
 
 
 class _Inputs(NamedTuple):
-    """A specification with its inputs, the settings that follow from them, and the tensors of one request."""
+    """A specification with its inputs, the settings that follow from them, and the tensors of one
+    request.
+    """
 
     spec: ModelSpec
     sources: list[Source]
@@ -112,39 +144,62 @@ class _Inputs(NamedTuple):
 
 
 def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = None) -> ModelSpec:
-    """The specification of a trained network: an ONNX file, `package.module:factory`, or `hf://OWNER/NAME`.
+    """The specification of a trained network: an ONNX file, `package.module:factory`, or
+    `hf://OWNER/NAME`.
 
     Files of weights, graphs and examples are copied.
-    `named`: the options that the user has just given, if others are remembered.  Only these must have an effect.
-    Raises InvalidModel for the network, InvalidDataset for the data, InvalidConfig for the options, and like `hub.fetch`.
+    `named`: the options that the user has just given, if others are remembered. Only these must
+    have an effect.
+    Raises InvalidModel for the network, InvalidDataset for the data, InvalidConfig for the options,
+    and like `hub.fetch`.
     """
     if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
-        raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
+        raise InvalidConfig(
+            "--data, --unlabelled and --example exclude each other; give one of them"
+        )
+
     network = _find_network(target, options)
     if network.model is None:
-        _import_torch("hub" if network.factory == HUB_FACTORY else "train")  # fails early without torch
+        # Fails early without torch.
+        _import_torch("hub" if network.factory == HUB_FACTORY else "train")
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
         options = replace(options, settings=replace(options.settings, fit="crop"))
+
     spec = _make_plain_spec(network, options)
     text_model = _find_text_model(spec, network)
     options = _tokenize_samples(options, text_model)
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_images):
         raise InvalidConfig("--epochs needs labelled images; give them with --data")
+
     spec = apply_options(spec, options, name_target(target, options))
     spec, sources, example = _add_inputs(spec, network, data, options)
     if text_model is not None:
         spec = _add_tokenizer(spec, text_model)
+
     spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
     if spec.images is not None:
         channels = spec.input.shape[1]
         adapted = adapt_preprocessing(merge(network.published)[0], settings)
-        settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assume_preprocessing(settings, channels)])
+        settings, origins = merge(
+            [
+                Source(OPTION, options.settings),
+                adapted,
+                *sources,
+                *assume_preprocessing(settings, channels),
+            ]
+        )
         spec = replace(spec, images=make_image_spec(settings, spec.own_inputs[0], channels))
-    spec = replace(spec, prediction_type=settings.prediction_type, classes=settings.classes or (), origins=origins)
+
+    spec = replace(
+        spec,
+        prediction_type=settings.prediction_type,
+        classes=settings.classes or (),
+        origins=origins,
+    )
     _check_all_used(spec, named or options)
     if options.variants:
         return spec
@@ -158,26 +213,43 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     # What a model needs, in words -> (the settings that need it, whether this model has it)
     needs = {
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
-        "a crop to a smaller input": (("resize",), images.fit == "crop" and images.resize >= min(spec.input.shape[2:], default=0)),
+        "a crop to a smaller input": (
+            ("resize",),
+            images.fit == "crop" and images.resize >= min(spec.input.shape[2:], default=0),
+        ),
         "--fit letterbox or pad": (("padding",), images.fit in ("letterbox", "pad")),
         "colour images": (("colours",), spec.input.shape[1:2] == (3,)),
         "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
         "--prediction-type class or labels": (("scores",), spec.prediction_type in (CLASS, LABELS)),
-        "a prediction with classes": (("classes",), spec.prediction_type not in ("embedding", TENSORS)),
-        "--prediction-type boxes": (("boxes", "min_confidence", "max_overlap"), spec.prediction_type == BOXES),
+        "a prediction with classes": (
+            ("classes",),
+            spec.prediction_type not in ("embedding", TENSORS),
+        ),
+        "--prediction-type boxes": (
+            ("boxes", "min_confidence", "max_overlap"),
+            spec.prediction_type == BOXES,
+        ),
     }
     for need, (names, is_met) in needs.items():
         for name in names:
             if not is_met and getattr(options.settings, name) is not None:
-                raise InvalidConfig(f"{name_option(name)} has no effect, because it needs {need}; leave it out")
+                raise InvalidConfig(
+                    f"{name_option(name)} has no effect, because it needs {need}; leave it out"
+                )
+
     typical = {name: each.shape for name, each in spec.inputs.items()}
     given = {name: each.shape for name, each in options.further_inputs.items()}
     # The shape of an image is not compared, because --input may have the channels last.
     given |= {next(iter(typical)): options.shape} if options.shape and spec.images is None else {}
     if any(typical.get(name) != shape for name, shape in given.items()):
-        raise InvalidConfig(f"--input has {given}, but the network and its data have {typical}; leave it out")
+        raise InvalidConfig(
+            f"--input has {given}, but the network and its data have {typical}; leave it out"
+        )
     if options.dtype not in ("float32", own.dtype):
-        raise InvalidConfig(f"--dtype is {options.dtype}, but the network and its data have {own.dtype}; leave it out")
+        raise InvalidConfig(
+            f"--dtype is {options.dtype}, but the network and its data have {own.dtype}; leave it"
+            " out"
+        )
 
 
 def _find_network(target: str, options: ModelOptions) -> _Network:
@@ -188,7 +260,13 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if file is None:
             pooling = _find_pooling(folder, options)
             arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
-            return _Network(read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling, folder=folder)
+            return _Network(
+                read_published_settings(folder, {}),
+                factory=HUB_FACTORY,
+                arguments=arguments,
+                pooling=pooling,
+                folder=folder,
+            )
         path = file
     if path.is_file():
         if options.weights:
@@ -197,19 +275,28 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if options.settings.boxes or options.settings.prediction_type == BOXES:
             onnx_file.fix_size_input(model)
         outputs = [value.name for value in model.graph.output]
-        ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
+        ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in (
+            [hub.TOKENS],
+            ["token_embeddings"],
+        )
         if ends_with_tokens and (pooling := _find_pooling(folder, options)):
             append_pooling(model.graph, pooling)
         metadata = {entry.key: entry.value for entry in model.metadata_props}
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
-        return _Network([labels, *published], model=model, metadata=select_metadata(metadata), source_hash=hash_source(path), folder=folder)
+        return _Network(
+            [labels, *published],
+            model=model,
+            metadata=select_metadata(metadata),
+            source_hash=hash_source(path),
+            folder=folder,
+        )
     if target in ZOO:
         return _Network([], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
     if not target.rpartition(":")[0]:
         raise InvalidConfig(
-            f"there is no ONNX file {target!r}; give the path of one, {hub.SCHEME}OWNER/NAME, package.module:factory, or one of"
-            f" {', '.join(ZOO)}"
+            f"there is no ONNX file {target!r}; give the path of one, {hub.SCHEME}OWNER/NAME,"
+            f" package.module:factory, or one of {', '.join(ZOO)}"
         )
     return _Network([], factory=target)
 
@@ -231,6 +318,7 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
         return _Data(source, read_arrays(Path(source), names), [], has_images=False)
     if source and source not in BUILT_IN:
         check_exists(Path(source))
+
     sounds = find_sounds(Path(source), "**/*") if source else []
     return _Data(source, None, sounds, has_images=bool(source) and not sounds)
 
@@ -241,19 +329,23 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
         name="network",
         factory=network.factory,
         arguments=network.arguments or {},
-        graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx") if network.model is not None else None,
+        graph=import_file(network.model.SerializeToString(deterministic=True), ".onnx")
+        if network.model is not None
+        else None,
         input=make_tensor_spec(np.empty(0)),  # a placeholder until `_add_inputs`
         variants=("fp32",),
         pooling=network.pooling,
         source_hash=network.source_hash,
         metadata=network.metadata or {},
         has_exits=options.has_exits,
-        fit=replace(IMAGES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
+        fit=replace(
+            IMAGES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE
+        ),
     )
 
 
 def _import_torch(extra: str = "train") -> ModuleType:
-    """The module `torch_network`.  Raises MissingExtra."""
+    """The module `torch_network`. Raises MissingExtra."""
     with needs_extra(extra, "a PyTorch network, unlike an ONNX file,"):
         from drlctl.runtime.models.added import torch_network
     return torch_network
@@ -273,36 +365,53 @@ def _find_text_model(spec: ModelSpec, network: _Network) -> texts.TextModel | No
     tokenizer = hub.load_tokenizer(network.folder)
     if tokenizer is None:
         return None
-    return texts.adopt_tokenizer(network.folder, tokenizer, _import_torch().list_argument_names(spec))
+    return texts.adopt_tokenizer(
+        network.folder, tokenizer, _import_torch().list_argument_names(spec)
+    )
 
 
 def _tokenize_samples(options: ModelOptions, model: texts.TextModel | None) -> ModelOptions:
-    """The options with a file of tokens in place of a file of texts.  A text model without examples gets some."""
+    """The options with a file of tokens in place of a file of texts.
+
+    A text model without examples gets some.
+    """
     source = options.example or options.data or options.unlabelled
     if model is not None and not source:
         if options.shape:
-            model = model._replace(inputs=tuple(replace(own, shape=(1, options.shape[-1])) for own in model.inputs))
+            model = model._replace(
+                inputs=tuple(replace(own, shape=(1, options.shape[-1])) for own in model.inputs)
+            )
         return replace(options, example=texts.import_tokens(model, texts.PROBES))
     if not texts.is_text_file(source):
         return options
 
     if model is None:
-        raise InvalidConfig(f"{source} has texts, but no tokenizer.json beside the model fills its inputs; give arrays in an .npz file")
+        raise InvalidConfig(
+            f"{source} has texts, but no tokenizer.json beside the model fills its inputs; give"
+            " arrays in an .npz file"
+        )
     if options.data:
         raise InvalidConfig(f"{source} has no labels; give it with --unlabelled")
     tokens = texts.import_tokens(model, texts.read_texts(Path(source)))
-    return replace(options, example=tokens) if options.example else replace(options, unlabelled=tokens)
+    return (
+        replace(options, example=tokens) if options.example else replace(options, unlabelled=tokens)
+    )
 
 
 def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
-    """Raises InvalidDataset if the examples lack an input, for which the export would silently use a default."""
+    """Raises InvalidDataset if the examples lack an input, for which the export would silently use
+    a default.
+    """
     names = [own.name for own in model.inputs]
     if len(spec.own_inputs) == len(names) == 1:  # a module's only input has no name yet
-        spec = replace(spec, own_inputs=(replace(spec.own_inputs[0], name=names[0]),), input_name=names[0])
+        spec = replace(
+            spec, own_inputs=(replace(spec.own_inputs[0], name=names[0]),), input_name=names[0]
+        )
     if missing := [name for name in names if name not in spec.inputs]:
         raise InvalidDataset(
-            f"the model's tokenizer gives {', '.join(names)}, but the examples lack {', '.join(missing)};"
-            " save all its arrays, or give a .txt file with one text on each line"
+            f"the model's tokenizer gives {', '.join(names)}, but the examples lack"
+            f" {', '.join(missing)}; save all its arrays, or give a .txt file with one text on each"
+            " line"
         )
     return replace(spec, text=model.text) if are_token_inputs(spec.own_inputs) else spec
 
@@ -310,10 +419,15 @@ def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
     """The specification with its inputs, which are arrays, images, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
-    # The user's data or options demand images.  Published settings only suggest them, and count if there are no data.
+    # The user's data or options demand images. Published settings only suggest them, and count if
+    # there are no data.
     wants_images = data.has_images or _sets_any(options.settings, (*IMAGE_SETTINGS, "boxes"))
     if wants_images and (data.arrays or data.sounds):
-        raise InvalidConfig(f"options for images have no effect on {data.source}; give images as data, or leave these options out")
+        raise InvalidConfig(
+            f"options for images have no effect on {data.source}; give images as data, or leave"
+            " these options out"
+        )
+
     may_take_images = wants_images or (not data.source and _sets_any(known, IMAGE_SETTINGS))
     image = (known.size or (IMAGE_SIDE, IMAGE_SIDE)) if may_take_images else None
     spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, image)))
@@ -334,7 +448,9 @@ def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: Model
         spec = replace(spec, example=import_file(file.read_bytes(), file.suffix))
     if len(example) > 1:
         spec = replace(spec, input_name=spec.own_inputs[0].name)
-    return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(example=example)
+    return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(
+        example=example
+    )
 
 
 def _adapt_to_images(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
@@ -348,10 +464,15 @@ def _adapt_to_images(spec: ModelSpec, known: Settings, options: ModelOptions) ->
         sources = []
     else:
         sources = [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
-    return _add_typical(replace(spec, own_inputs=types, images=ImageSpec(), scale_pixels=True), [pixels], sources)
+
+    return _add_typical(
+        replace(spec, own_inputs=types, images=ImageSpec(), scale_pixels=True), [pixels], sources
+    )
 
 
-def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions) -> _Inputs:
+def _adapt_to_sounds_or_tensors(
+    spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions
+) -> _Inputs:
     rate_hz = known.sampling_rate_hz or (read_rate_hz(sounds[0]) if sounds else 0)
     inputs = infer_typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
     if rate_hz and can_take_sounds(inputs):
@@ -360,29 +481,46 @@ def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[P
         else:
             origin = ASSUMED if None in (spec.own_inputs[0].shape or ())[1:] else GRAPH
         spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
-        return _add_typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
+        return _add_typical(
+            spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))]
+        )
     if sounds:
         got = format_specs(inputs)
-        raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
+        raise InvalidConfig(
+            f"a network for sounds must have one input of float32, like [1, T], got {got}; give"
+            " others as arrays"
+        )
     return _add_typical(spec, inputs, [])
 
 
 def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
-    """The specification with the input shapes of a typical request, and a random request of these shapes."""
+    """The specification with the input shapes of a typical request, and a random request of these
+    shapes.
+    """
     first_name = spec.own_inputs[0].name
     spec = replace(
         spec,
         input=inputs[0],
-        input_name=first_name if spec.graph or first_name != "input" else spec.input_name,  # a module gets "input" by position
-        further_inputs={own.name: each for own, each in zip(spec.own_inputs[1:], inputs[1:], strict=True)},
+        # A module gets "input" by position.
+        input_name=first_name if spec.graph or first_name != "input" else spec.input_name,
+        further_inputs={
+            own.name: each for own, each in zip(spec.own_inputs[1:], inputs[1:], strict=True)
+        },
     )
     return _Inputs(spec, sources, draw_examples(inputs, 1, np.random.default_rng(0)).inputs(0))
 
 
 def _find_own_inputs(
-    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, image: tuple[int, int] | None
+    spec: ModelSpec,
+    network: _Network,
+    data: _Data,
+    options: ModelOptions,
+    image: tuple[int, int] | None,
 ) -> list[TensorType]:
-    """The types of the network's own inputs.  `image`: the height and width to assume if it may take images, else None."""
+    """The types of the network's own inputs.
+
+    `image`: the height and width to assume if it may take images, else None.
+    """
     if network.model is not None:
         return [onnx_file.read_tensor_type(value) for value in onnx_file.list_inputs(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
@@ -393,7 +531,8 @@ def _find_own_inputs(
             return infer_module_inputs({"input": next(iter(arrays.values()))}, options, image)
         if unknown:
             raise InvalidDataset(
-                f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
+                f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the"
+                f" network are {', '.join(arguments)}"
             )
         arrays = {name: arrays[name] for name in arguments if name in arrays}
     elif not (options.shape or image):
@@ -412,77 +551,140 @@ def _sets_any(settings: Settings, names: Sequence[str]) -> bool:
 
 
 def _add_meaning(
-    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, of_inputs: list[Source], example: list[np.ndarray]
+    spec: ModelSpec,
+    network: _Network,
+    data: _Data,
+    options: ModelOptions,
+    of_inputs: list[Source],
+    example: list[np.ndarray],
 ) -> tuple[ModelSpec, list[Source]]:
     """The specification with its outputs and how they are read, and all settings by precedence."""
     types, trial_run = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
-    implied = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
+    implied = Source(
+        Path(data.source).name,
+        Settings(classes=data.arrays.classes or None if data.arrays else None),
+    )
     declared = merge(network.published)[0].classes
-    if _are_names(declared) and implied.settings.classes not in (None, declared) and not given.settings.classes:
+    if (
+        _are_names(declared)
+        and implied.settings.classes not in (None, declared)
+        and not given.settings.classes
+    ):
         raise InvalidDataset(
-            f"`classes` in {data.source} differ from the network's own, {reprlib.repr(declared)}; number the labels in that order"
-            " and leave `classes` out, or rename the outputs with --classes"
+            f"`classes` in {data.source} differ from the network's own, {reprlib.repr(declared)};"
+            " number the labels in that order and leave `classes` out, or rename the outputs with"
+            " --classes"
         )
+
     warnings: tuple[str, ...] = ()
     if EMBEDDING in trial_run.outputs and not spec.has_labels:
         # An embedding has no classes, so this source takes the place of the data file's.
         implied = Source("its maker", Settings(prediction_type="embedding", output=EMBEDDING))
-    elif hub.TOKENS in trial_run.outputs and spec.input.dtype == "int64" and given.settings.prediction_type != TENSORS:
+    elif (
+        hub.TOKENS in trial_run.outputs
+        and spec.input.dtype == "int64"
+        and given.settings.prediction_type != TENSORS
+    ):
         warnings = (
-            "no output is a sentence embedding, because the model comes without modules.json, which declares the pooling;"
-            " add it from the repository of its maker",
+            (
+                "no output is a sentence embedding, because the model comes without modules.json,"
+                " which declares the pooling; add it from the repository of its maker"
+            ),
         )
+
     try:
         sources, reading = find_meaning(given, [implied, *network.published], trial_run)
     except InvalidInput as exc:
-        # The published settings may be wrong for these outputs, so try again without those that give a meaning.
-        described = [source.origin for source in network.published if _sets_any(source.settings, _MEANING)]
+        # The published settings may be wrong for these outputs, so try again without those that
+        # give a meaning.
+        described = [
+            source.origin for source in network.published if _sets_any(source.settings, _MEANING)
+        ]
         if not described:
             raise
-        others = [Source(origin, replace(settings, **dict.fromkeys(_MEANING))) for origin, settings in network.published]
+        others = [
+            Source(origin, replace(settings, **dict.fromkeys(_MEANING)))
+            for origin, settings in network.published
+        ]
         sources, reading = find_meaning(given, [implied, *others], trial_run)
         warnings = (f"what {described[0]} says about the outputs is not used, because {exc}",)
-    sources = [*of_inputs, *_infer_folder_classes(spec, data, sources, trial_run, reading), *sources]
+
+    sources = [
+        *of_inputs,
+        *_infer_folder_classes(spec, data, sources, trial_run, reading),
+        *sources,
+    ]
     if spec.has_exits and merge(sources)[0].prediction_type != CLASS:
-        raise InvalidModel("exits must return classes; give --prediction-type class, or leave out --exits")
-    return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
+        raise InvalidModel(
+            "exits must return classes; give --prediction-type class, or leave out --exits"
+        )
+
+    return replace(
+        spec,
+        own_outputs=types[-1:] if spec.has_exits else types,
+        reading=reading,
+        warnings=warnings,
+    ), sources
 
 
-def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) -> tuple[tuple[TensorType, ...], TrialRun]:
-    """The types of the network's outputs, and its trial run.  For a network with exits, the trial run has only the last exit."""
+def _try_network(
+    spec: ModelSpec, network: _Network, example: list[np.ndarray]
+) -> tuple[tuple[TensorType, ...], TrialRun]:
+    """The types of the network's outputs, and its trial run.
+
+    For a network with exits, the trial run has only the last exit.
+    """
     inputs = OwnInputs(spec).convert(example)
     if network.model is None:
         outputs, last = _import_torch().try_module(spec, inputs)
-        types = tuple(TensorType(name=name, dtype=make_tensor_spec(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
+        types = tuple(
+            TensorType(name=name, dtype=make_tensor_spec(tensor).dtype, shape=tensor.shape)
+            for name, tensor in outputs.items()
+        )
     else:
-        declared = map(onnx_file.read_tensor_type, onnx_file.replace_maps(network.model).graph.output)
+        declared = map(
+            onnx_file.read_tensor_type, onnx_file.replace_maps(network.model).graph.output
+        )
         map_keys = read_map_keys(network.model)
         types = tuple(replace(own, map_keys=map_keys.get(own.name, ())) for own in declared)
         outputs = wrap_onnx_model(network.model)(inputs)
         last = onnx_file.find_last_operators(network.model)
+
     for tensors in (example, list(outputs.values())):
         check_fits(tensors)
     if spec.has_exits:
-        kinds = {(tensor.shape, last.get(name) in ("Softmax", "Sigmoid")) for name, tensor in outputs.items()}
+        kinds = {
+            (tensor.shape, last.get(name) in ("Softmax", "Sigmoid"))
+            for name, tensor in outputs.items()
+        }
         if len(outputs) < 2 or len(kinds) > 1:
             shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
-            raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
+            raise InvalidModel(
+                "--exits needs several outputs of one shape, all with a softmax or all without;"
+                f" got {shapes}"
+            )
         outputs = dict([outputs.popitem()])  # only the last exit
+
     size = (spec.input.shape[2], spec.input.shape[3]) if spec.images is not None else None
     return types, TrialRun(outputs, last, size, spec.has_labels)
 
 
-def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], trial_run: TrialRun, reading: Reading) -> list[Source]:
-    """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names.
+def _infer_folder_classes(
+    spec: ModelSpec, data: _Data, sources: list[Source], trial_run: TrialRun, reading: Reading
+) -> list[Source]:
+    """The names of the outputs that are assumed for labelled folders, unless the user or the maker
+    has given names.
 
-    Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
+    Folders with numbers as names stand for the outputs with these numbers. Others are the outputs
+    in alphabetical order.
     """
     is_folder = spec.has_labels and data.source not in BUILT_IN and data.arrays is None
     if not is_folder:
         return []
     if not data.sounds:
         check_labelled(Path(data.source))
+
     folders, _ = list_images(Path(data.source), find_sounds if data.sounds else find_images)
     known, origins = merge(sources)
     count = reading.expand_scores(list(trial_run.outputs.values())[reading.outputs[0]]).size
@@ -490,31 +692,57 @@ def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], t
         if known.classes:
             return []
         return [Source(ASSUMED, Settings(classes=tuple(map(str, range(count)))))]
-    if known.classes and (origins["classes"] == OPTION or _are_names(known.classes) or set(folders) <= set(known.classes)):
+    if known.classes and (
+        origins["classes"] == OPTION
+        or _are_names(known.classes)
+        or set(folders) <= set(known.classes)
+    ):
         return []
     if len(folders) != count:
         raise InvalidModel(
-            f"the network has {count} outputs, but {data.source} has {len(folders)} classes; name the outputs with --classes, use the data"
-            " without labels (--unlabelled), or train a new last layer with `drlctl models build`"
+            f"the network has {count} outputs, but {data.source} has {len(folders)} classes; name"
+            " the outputs with --classes, use the data without labels (--unlabelled), or train a"
+            " new last layer with `drlctl models build`"
         )
     return [Source(ASSUMED, Settings(classes=folders))]
 
 
 def _are_names(classes: Sequence[str] | None) -> bool:
-    """Whether the classes have real names, and not only the numbers that converters write when they know no names."""
+    """Whether the classes have real names, and not only the numbers that converters write when they
+    know no names.
+    """
     return not all(map(str.isdecimal, classes or ()))
 
 
 def _add_resolutions(spec: ModelSpec) -> ModelSpec:
-    """The specification with lower resolutions of its last variant, if it has images to test them on."""
-    if spec.images is None or spec.dataset is None or not spec.is_untouched or spec.prediction_type == TENSORS:
+    """The specification with lower resolutions of its last variant, if it has images to test them
+    on.
+    """
+    if (
+        spec.images is None
+        or spec.dataset is None
+        or not spec.is_untouched
+        or spec.prediction_type == TENSORS
+    ):
         return spec
-    sides = dict.fromkeys(SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS)
-    return replace(spec, variants=(*spec.variants, *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP)))
+
+    sides = dict.fromkeys(
+        SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS
+    )
+    return replace(
+        spec,
+        variants=(
+            *spec.variants,
+            *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP),
+        ),
+    )
 
 
 def _add_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
-    """The specification with the variants that are likely to save time.  A note says why it has no int8."""
+    """The specification with the variants that are likely to save time.
+
+    A note says why it has no int8.
+    """
     if network.model is None:
         num_convolutions, matrix_sizes = _import_torch().describe_layers(spec)
     else:
@@ -528,9 +756,17 @@ def _add_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
     elif spec.dataset is None:
         reason = "there are no data to calibrate it"
     elif not (is_convolutional or has_large_products):
-        reason = f"it has fewer than {MIN_INT8_LAYERS} convolutions or large matrix products; --variants fp32,int8 tries all the same"
-    spec = replace(spec, notes=(f"no int8 variant, because {reason}",)) if reason else replace(spec, variants=("fp32", "int8"))
+        reason = (
+            f"it has fewer than {MIN_INT8_LAYERS} convolutions or large matrix products; --variants"
+            " fp32,int8 tries all the same"
+        )
+    spec = (
+        replace(spec, notes=(f"no int8 variant, because {reason}",))
+        if reason
+        else replace(spec, variants=("fp32", "int8"))
+    )
 
-    if has_large_products and not is_convolutional:  # a vision transformer has learned the positions of one resolution
+    # A vision transformer has learned the positions of one resolution.
+    if has_large_products and not is_convolutional:
         return spec
     return _add_resolutions(spec)

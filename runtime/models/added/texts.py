@@ -20,12 +20,15 @@ from drlctl.runtime.models.added.published import TOKENIZER, read_text_settings
 SUFFIXES = (".txt", ".tsv")
 MAX_SAMPLES = 10_000
 LENGTH_QUANTILE = 0.75
-"""Examples need one length. This share of the texts is padded to it, and the others are truncated."""
+"""Examples need one length.
+
+This share of the texts is padded to it, and the others are truncated.
+"""
 MIN_LENGTH = 8
 
 _PASSAGE = (
-    "The ferry leaves the harbour at 7:45 every morning, and reaches the island about two hours later."
-    " Tickets cost €12.50, but children and bicycles travel for free."
+    "The ferry leaves the harbour at 7:45 every morning, and reaches the island about two hours"
+    " later. Tickets cost €12.50, but children and bicycles travel for free."
 )
 PROBES = (
     ("When does the ferry leave?", _PASSAGE),
@@ -33,7 +36,10 @@ PROBES = (
     ("What a wonderful café, I didn't want to leave!",),
     ("Is it EXPENSIVE?", "  Nobody knows.\n"),
 )
-"""The examples of a model that has none. The pairs reveal an export that ignores `token_type_ids`."""
+"""The examples of a model that has none.
+
+The pairs reveal an export that ignores `token_type_ids`.
+"""
 
 
 class TextModel(NamedTuple):
@@ -49,7 +55,10 @@ def is_text_file(source: str) -> bool:
 
 
 def find_graph_tokenizer(folder: Path, inputs: tuple[TensorType, ...]) -> TextModel | None:
-    """The tokenizer in the folder of an ONNX file; None unless it fills all inputs. Raises InvalidModel."""
+    """The tokenizer in the folder of an ONNX file; None unless it fills all inputs.
+
+    Raises InvalidModel.
+    """
     if not (are_token_inputs(inputs) and (folder / TOKENIZER).is_file()):
         return None
     text = read_text_settings(folder, zlib.compress((folder / TOKENIZER).read_bytes()))
@@ -58,8 +67,9 @@ def find_graph_tokenizer(folder: Path, inputs: tuple[TensorType, ...]) -> TextMo
 
 
 def adopt_tokenizer(folder: Path, original: Any, arguments: Collection[str]) -> TextModel | None:
-    """The tokenizer of transformers for a network with these arguments; None if `tokenizers` cannot run it.
+    """The tokenizer of transformers for a network with these arguments.
 
+    The result is None if `tokenizers` cannot run it.
     Raises InvalidModel if drlctl would give the network other tokens than the original does.
     """
     names = [name for name in arguments if name in original.model_input_names]
@@ -68,8 +78,11 @@ def adopt_tokenizer(folder: Path, original: Any, arguments: Collection[str]) -> 
         return None
 
     text = read_text_settings(folder, zlib.compress(original.backend_tokenizer.to_str().encode()))
-    text = replace(text, pad_token=original.pad_token or "", truncation_side=original.truncation_side)
-    bare = replace(text, prefix="", is_lower_case=False, max_tokens=4 * MIN_LENGTH)  # so some probes are truncated
+    text = replace(
+        text, pad_token=original.pad_token or "", truncation_side=original.truncation_side
+    )
+    # So some probes are truncated.
+    bare = replace(text, prefix="", is_lower_case=False, max_tokens=4 * MIN_LENGTH)
     for texts in PROBES:
         expected = original(*texts, truncation=True, max_length=bare.max_tokens)
         for name, tensor in zip(names, tokenize(bare, texts, inputs).tensors, strict=True):
@@ -82,26 +95,37 @@ def adopt_tokenizer(folder: Path, original: Any, arguments: Collection[str]) -> 
 
 
 def read_texts(file: Path) -> list[list[str]]:
-    """The samples in a file: one on each line, with a tab between the texts of a pair. Raises InvalidDataset."""
+    """The samples in a file: one on each line, with a tab between the texts of a pair.
+
+    Raises InvalidDataset.
+    """
     try:
         lines = file.read_text(encoding="utf-8-sig").split("\n")
     except (OSError, UnicodeError) as exc:
-        raise InvalidDataset(f"cannot read texts from {file}: {exc}; expected UTF-8 with one text on each line") from exc
+        raise InvalidDataset(
+            f"cannot read texts from {file}: {exc}; expected UTF-8 with one text on each line"
+        ) from exc
 
     samples = [line.split("\t") for line in lines if line.strip()]
     if not samples or max(map(len, samples)) > 2:
-        raise InvalidDataset(f"{file} must have one text on each line, or two with a tab between them")
+        raise InvalidDataset(
+            f"{file} must have one text on each line, or two with a tab between them"
+        )
     return samples[:: 1 + len(samples) // MAX_SAMPLES]
 
 
 def import_tokens(model: TextModel, samples: Sequence[Sequence[str]]) -> str:
     """Tokenize samples into a file of arrays beside the user's models, and return its path."""
     lengths = [tokenize(model.text, texts, model.inputs).tensors[0].size for texts in samples]
-    length = (model.inputs[0].shape or ())[1] or max(MIN_LENGTH, round(np.quantile(lengths, LENGTH_QUANTILE)))
+    length = (model.inputs[0].shape or ())[1] or max(
+        MIN_LENGTH, round(np.quantile(lengths, LENGTH_QUANTILE))
+    )
     fixed = [replace(own, shape=(1, length)) for own in model.inputs]
     rows = [tokenize(model.text, texts, fixed).tensors for texts in samples]
 
-    arrays: dict[str, Any] = {own.name: np.concatenate([row[index] for row in rows]) for index, own in enumerate(fixed)}
+    arrays: dict[str, Any] = {
+        own.name: np.concatenate([row[index] for row in rows]) for index, own in enumerate(fixed)
+    }
     content = io.BytesIO()
     np.savez(content, **arrays)
     return import_file(content.getvalue(), ".npz")

@@ -1,4 +1,7 @@
-"""Facts about a user's PyTorch network.  Needs the `train` extra, so it is imported only for such a network."""
+"""Facts about a user's PyTorch network.
+
+Needs the `train` extra, so it is imported only for such a network.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,20 @@ from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
 def list_argument_names(spec: ModelSpec) -> list[str]:
-    """The parameters of `forward`, for a specification without named inputs.  Raises InvalidModel, like the other functions."""
+    """The parameters of `forward`, for a specification without named inputs.
+
+    Raises InvalidModel, like the other functions.
+    """
     return list(inspect.signature(make_own_network(spec).forward).parameters)
 
 
-def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str, np.ndarray], dict[str, str]]:
+def try_module(
+    spec: ModelSpec, inputs: Sequence[np.ndarray]
+) -> tuple[dict[str, np.ndarray], dict[str, str]]:
     """The network's outputs by name, and their last operators if one of them is a single number.
 
-    Only the exported graph shows whether such a number is a probability.  Several scores show that by their sum.
+    Only the exported graph shows whether such a number is a probability. Several scores show that
+    by their sum.
     """
     network = make_own_network(spec)
     outputs = pool_predictions(wrap_torch_module(network), spec.pooling, list(spec.inputs))(inputs)
@@ -38,13 +47,22 @@ def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str,
 def list_token_inputs(spec: ModelSpec) -> list[str]:
     """The parameters of `forward` that a tokenizer fills."""
     network = make_own_network(spec)
-    has_one_segment = getattr(getattr(network, "config", None), "type_vocab_size", 2) < 2  # such as RoBERTa
+    # Such as RoBERTa.
+    has_one_segment = getattr(getattr(network, "config", None), "type_vocab_size", 2) < 2
     unused = {"token_type_ids"} if has_one_segment else set()
-    return [name for name in inspect.signature(network.forward).parameters if name in TOKEN_INPUTS.keys() - unused]
+    return [
+        name
+        for name in inspect.signature(network.forward).parameters
+        if name in TOKEN_INPUTS.keys() - unused
+    ]
 
 
 def describe_layers(spec: ModelSpec) -> tuple[int, list[int]]:
     """The number of convolutions, and the number of weights of each linear layer."""
     modules = list(make_own_network(spec).modules())
-    num_convolutions = sum(isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in modules)
-    return num_convolutions, [module.weight.numel() for module in modules if isinstance(module, nn.Linear)]
+    num_convolutions = sum(
+        isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in modules
+    )
+    return num_convolutions, [
+        module.weight.numel() for module in modules if isinstance(module, nn.Linear)
+    ]

@@ -1,8 +1,11 @@
-"""Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and measure them.
+"""Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and
+measure them.
 
-The untouched model is the network before any cut or conversion, and its predictions are the reference.
-from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
-    1. Cut the graph, and write it as the exact variant.  Cuts that change a prediction are dropped (checked_variants.py).
+The untouched model is the network before any cut or conversion, and its predictions are the
+reference. from_onnx.py and from_torch.py make the graphs, and call `write_model`. Only
+from_torch.py needs torch. The steps are:
+    1. Cut the graph, and write it as the exact variant. Cuts that change a prediction are dropped
+       (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
     3. Write the lossy variants, each with its own exits: int8, lower resolutions, and other models.
     4. Measure times, accuracies, and the agreement with the full model (measure.py).
@@ -10,15 +13,16 @@ from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only fr
 
 These properties of the specification tell the kinds of models apart:
     own_inputs        set for a trained network that a user has added
-    is_untouched      it is such a network, and drlctl does not train it further, so nodes run it as it is
+    is_untouched      it is such a network, and drlctl does not train it further, so nodes run it as
+                      it is
     graph             set if the network came as an ONNX file, and not from a PyTorch factory
     has_exits         the user's network came with exits, which are its outputs
     num_exits         the user asks drlctl to add so many exits
     is_trained_here   building the model includes a training
     is_shipped        both the network and its data come with drlctl
 
-The examples have three splits.  `train` calibrates the lossy variants and fits exits, `validation` calibrates exits and cascades,
-and `test` calibrates nothing.
+The examples have three splits. `train` calibrates the lossy variants and fits exits, `validation`
+calibrates exits and cascades, and `test` calibrates nothing.
 """
 
 from __future__ import annotations
@@ -83,10 +87,14 @@ class Original(NamedTuple):
     """A model before it is cut."""
 
     forms: dict[str, Exported]
-    """Form of the network, such as "dense" or "pruned" (runtime/models/spec/variant_names.py) -> its graph."""
+    """Form of the network, such as "dense" or "pruned" (runtime/models/spec/variant_names.py) ->
+    its graph.
+    """
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
-    """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
+    """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched
+    model.
+    """
 
     def answer(self, inputs: Tensors) -> list[np.ndarray]:
         """The untouched model's outputs for the tensors of a request."""
@@ -101,12 +109,19 @@ class FittedExits(NamedTuple):
 
 
 def write_model(
-    spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: dict[str, Examples], directory: Path, progress: Progress
+    spec: ModelSpec,
+    original: Original,
+    classes: tuple[str, ...],
+    splits: dict[str, Examples],
+    directory: Path,
+    progress: Progress,
 ) -> None:
-    """Write the model into an empty directory.  It is incomplete until this function returns.
+    """Write the model into an empty directory. It is incomplete until this function returns.
 
-    A user's network is offloaded as a whole if it cannot be cut, and lacks the variants that fail.  The manifest's notes say why.
-    Raises InvalidModel if a graph answers differently from the untouched model, and for other networks if cuts or variants fail.
+    A user's network is offloaded as a whole if it cannot be cut, and lacks the variants that fail.
+    The manifest's notes say why.
+    Raises InvalidModel if a graph answers differently from the untouched model, and for other
+    networks if cuts or variants fail.
     """
     manifest = _describe(spec, original, classes, splits)
     progress("cutting, and comparing with the original model", 0.0)
@@ -116,37 +131,60 @@ def write_model(
     if graph is not None:  # else the model is offloaded as a whole
         if exits := plan_ordered_exits(spec, graph, splits["train"]):
             variants.replace_exact(exits.fitter.add_exits(graph, exits.cuts), graph)
-        elif spec.is_untouched and spec.dataset is not None and manifest.prediction_type == CLASS and not spec.has_exits:
+        elif (
+            spec.is_untouched
+            and spec.dataset is not None
+            and manifest.prediction_type == CLASS
+            and not spec.has_exits
+        ):
             progress("fitting early exits", 0.1)
             if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
                 exits, splits = found
                 splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
         _add_lossy(spec, original, variants, graph, exits, splits["train"], progress)
+
     for name, other in spec.other_models.items():
         try:
             variants.add_other_model(name, other, splits["train"])
         except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
-            raise InvalidModel(f"{name} cannot be a variant, because {_format_reason(exc)}; add it as a model of its own") from exc
+            raise InvalidModel(
+                f"{name} cannot be a variant, because {_format_reason(exc)}; add it as a model of"
+                " its own"
+            ) from exc
+
     write_manifest(_record_kept_variants(spec, original, manifest, variants, graph), directory)
-    measured = measure(directory, {name: splits[name] for name in SPLITS}, progress, has_fitted_exits=exits is not None)
+    measured = measure(
+        directory,
+        {name: splits[name] for name in SPLITS},
+        progress,
+        has_fitted_exits=exits is not None,
+    )
     write_manifest(_drop_useless_resolutions(spec, measured, variants), directory)
     progress("done", 1.0)
 
 
 def plan_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples) -> FittedExits | None:
-    """The exits that the user asked for, which divide the FLOPs evenly; None if there are none, or they were trained with the network.
+    """The exits that the user asked for, which divide the FLOPs evenly.
 
+    The result is None if there are none, or they were trained with the network.
     Raises InvalidConfig and InvalidModel.
     """
     if not spec.num_exits or len(graph.exit_ends) > 1:
         return None
     fitter = ExitFitter(graph, spec.reading, make_converter(spec), train)
     places = list(fitter.places)
-    return FittedExits(fitter, [places[index] for index in spread(list(fitter.places.values()), spec.num_exits)])
+    return FittedExits(
+        fitter, [places[index] for index in spread(list(fitter.places.values()), spec.num_exits)]
+    )
 
 
-def _add_worthwhile_exit(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[FittedExits, dict[str, Examples]] | None:
-    """Add an exit to the exact variant. Returns it, and the larger sample that was read; None if no exit is worthwhile."""
+def _add_worthwhile_exit(
+    spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants
+) -> tuple[FittedExits, dict[str, Examples]] | None:
+    """Add an exit to the exact variant.
+
+    Returns it, and the larger sample that was read; None if no exit is worthwhile.
+    """
     _, splits = examples_of(spec, EXIT_SIZES)
     try:
         if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
@@ -154,14 +192,18 @@ def _add_worthwhile_exit(spec: ModelSpec, graph: StagedGraph, variants: CheckedV
         fitter = ExitFitter(graph, spec.reading, make_converter(spec), splits["train"])
         cut, gain = fitter.find_paying_cut(splits["validation"])
         variants.replace_exact(fitter.add_exits(graph, [cut]), graph)
-    except Exception as exc:  # noqa: BLE001  # the exceptions of onnx and ONNX Runtime have no common base
+    # The exceptions of onnx and ONNX Runtime have no common base.
+    except Exception as exc:  # noqa: BLE001
         variants.notes.append(f"no early exits, because {_format_reason(exc)}")
         return None
+
     variants.notes.append(f"an early exit was fitted to its own predictions: {gain}")
     return FittedExits(fitter, [cut]), splits
 
 
-def _drop_useless_resolutions(spec: ModelSpec, manifest: Manifest, variants: CheckedVariants) -> Manifest:
+def _drop_useless_resolutions(
+    spec: ModelSpec, manifest: Manifest, variants: CheckedVariants
+) -> Manifest:
     """The manifest without the resolutions that may be blind, or that another variant dominates.
 
     int8 stays, because its speed relative to fp32 depends on the processor.
@@ -172,39 +214,68 @@ def _drop_useless_resolutions(spec: ModelSpec, manifest: Manifest, variants: Che
     for name, own in rivals.items():
         if name in spec.other_models or not parse_variant(name).side:
             continue
-        better = [other for other, each in rivals.items() if each.saved_time > own.saved_time and each.agreement >= own.agreement]
+        better = [
+            other
+            for other, each in rivals.items()
+            if each.saved_time > own.saved_time and each.agreement >= own.agreement
+        ]
         if own.saved_time <= 0:
             better.append(EXACT)
         if own.flaw or better:
-            reasons[name] = own.flaw or f"{better[-1]} is faster and agrees with the full model at least as often"
+            reasons[name] = (
+                own.flaw
+                or f"{better[-1]} is faster and agrees with the full model at least as often"
+            )
             variants.remove(name)
+
     return replace(
         manifest,
         variants={name: info for name, info in manifest.variants.items() if name not in reasons},
-        evidence=manifest.evidence and {name: each for name, each in evidence.items() if reasons.keys().isdisjoint(each.techniques)},
-        notes=(*manifest.notes, *(f"no {name} variant, because {reason}" for name, reason in reasons.items())),
+        evidence=manifest.evidence
+        and {
+            name: each
+            for name, each in evidence.items()
+            if reasons.keys().isdisjoint(each.techniques)
+        },
+        notes=(
+            *manifest.notes,
+            *(f"no {name} variant, because {reason}" for name, reason in reasons.items()),
+        ),
     )
 
 
 def make_converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
-    """The function from the tensors of a request to the inputs of the model's graphs, and of the untouched model."""
+    """The function from the tensors of a request to the inputs of the model's graphs, and of the
+    untouched model.
+    """
     if spec.is_untouched:
         return OwnInputs(spec).convert
     return list
 
 
-def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: Mapping[str, Examples]) -> Manifest:
-    """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
+def _describe(
+    spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: Mapping[str, Examples]
+) -> Manifest:
+    """The model's manifest without its variants and stages.
+
+    Raises InvalidModel and InvalidDataset if the classes do not fit.
+    """
     outputs = original.answer(splits["train"].inputs(0))
     scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
-    # Unless the specification has the kind, a network is a classifier if all its outputs are [1, C].
+    # Unless the specification has the kind, a network is a classifier if all its outputs are
+    # [1, C].
     prediction_type = spec.prediction_type or (
-        CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS
+        CLASS
+        if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs)
+        else TENSORS
     )
     if spec.own_inputs and prediction_type in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
-    takes_images = spec.images is not None or (not spec.own_inputs and is_image(spec.input.shape, spec.input.dtype))
+
+    takes_images = spec.images is not None or (
+        not spec.own_inputs and is_image(spec.input.shape, spec.input.dtype)
+    )
     return Manifest(
         model=spec.name,
         classes=classes or spec.classes,
@@ -231,32 +302,56 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
     )
 
 
-def _check_classes(spec: ModelSpec, classes: Sequence[str], num_outputs: int, splits: Mapping[str, Examples]) -> None:
+def _check_classes(
+    spec: ModelSpec, classes: Sequence[str], num_outputs: int, splits: Mapping[str, Examples]
+) -> None:
     if len(classes) != num_outputs:
         raise InvalidModel(
-            f"the network has {num_outputs} outputs, but {spec.dataset} has {len(classes)} classes; use the data without labels"
-            " (--unlabelled), or train a new last layer with `drlctl models build`"
+            f"the network has {num_outputs} outputs, but {spec.dataset} has {len(classes)} classes;"
+            " use the data without labels (--unlabelled), or train a new last layer with `drlctl"
+            " models build`"
         )
+
     highest = max(int(part.labels.max()) for part in splits.values())
     if highest >= num_outputs:
-        raise InvalidDataset(f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0 to {num_outputs - 1}")
+        raise InvalidDataset(
+            f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0"
+            f" to {num_outputs - 1}"
+        )
 
 
-def _prepare_variants(spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path) -> CheckedVariants:
-    """An empty set of variants, with the cases that will check them.  Raises InvalidModel for a network with a hidden state."""
+def _prepare_variants(
+    spec: ModelSpec, original: Original, manifest: Manifest, examples: Examples, directory: Path
+) -> CheckedVariants:
+    """An empty set of variants, with the cases that will check them.
+
+    Raises InvalidModel for a network with a hidden state.
+    """
     model = original.forms[DENSE].model
     cases = _make_cases(spec, original, examples)
-    # No cases: one input gave two predictions.  Without a random operator in the graph, the PyTorch module must have a state.
-    if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
+    # No cases: one input gave two predictions. Without a random operator in the graph, the PyTorch
+    # module must have a state.
+    if (
+        not cases
+        and spec.graph is None
+        and RANDOM.isdisjoint(node.op_type for node in model.graph.node)
+    ):
         raise InvalidModel(
-            f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
+            f"{spec.factory} answers one input differently each time, but its export keeps no"
+            " state; make the state an input"
         )
+
     tolerance = HALF_TOLERANCE if onnx_file.detect_precision(model) == "float16" else TOLERANCE
     return CheckedVariants(manifest, directory, tuple(spec.inputs.values()), cases, tolerance)
 
 
-def _add_exact(spec: ModelSpec, original: Original, variants: CheckedVariants, example: Tensors) -> StagedGraph | None:
-    """Write the exact variant, and return its graph with the cuts; None for a user's network that is written as a whole."""
+def _add_exact(
+    spec: ModelSpec, original: Original, variants: CheckedVariants, example: Tensors
+) -> StagedGraph | None:
+    """Write the exact variant, and return its graph with the cuts.
+
+    The result is None for a user's network that is written as a whole.
+    """
     model = original.forms[DENSE].model
     try:
         if not variants.cases:
@@ -279,7 +374,8 @@ def _add_lossy(
     progress: Progress,
 ) -> None:
     """Write the other variants, with the cuts of `graph`."""
-    graphs: dict[str, tuple[StagedGraph, VariantInput | None]] = {EXACT: (graph, None)}  # without fitted exits
+    # Without fitted exits.
+    graphs: dict[str, tuple[StagedGraph, VariantInput | None]] = {EXACT: (graph, None)}
 
     def add_exits(name: str) -> StagedGraph:
         plain, preprocessing = graphs[name]
@@ -294,13 +390,16 @@ def _add_lossy(
                 base = parts.graph if parts.graph in graphs else EXACT
                 written = f"{base}-{parts.side}"
                 manifest = attach_variants(variants.manifest, variants.written)
-                smaller, preprocessing = lower_resolution(graphs[base][0], manifest, parts.side, train)
+                smaller, preprocessing = lower_resolution(
+                    graphs[base][0], manifest, parts.side, train
+                )
                 graphs[written] = smaller, preprocessing
                 variants.add_resolution(written, base, add_exits(written), preprocessing)
             else:
                 graphs[name] = _convert(spec, original, graph, name, train), None
                 variants.add_lossy(name, add_exits(name))
-        except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
+        # The exceptions of onnx, ONNX Runtime and its quantiser have no common base.
+        except Exception as exc:
             if not spec.is_untouched and not parts.side:
                 raise
             graphs.pop(written, None)
@@ -308,45 +407,81 @@ def _add_lossy(
             variants.notes.append(f"no {name} variant, because {_format_reason(exc)}")
 
 
-def _convert(spec: ModelSpec, original: Original, graph: StagedGraph, name: str, train: Examples) -> StagedGraph:
-    """The graph of a variant at the full resolution. Another form of the network gets the cuts of `graph`."""
+def _convert(
+    spec: ModelSpec, original: Original, graph: StagedGraph, name: str, train: Examples
+) -> StagedGraph:
+    """The graph of a variant at the full resolution.
+
+    Another form of the network gets the cuts of `graph`.
+    """
     parts = parse_variant(name)
     staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
-    converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)])
+    converted = VARIANTS[parts.graph](
+        staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)]
+    )
     if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
         raise InvalidModel("no layer gains time from integers")
     return converted
 
 
 def _has_same_operations(first: StagedGraph, second: StagedGraph) -> bool:
-    return first.model.graph.node == second.model.graph.node and first.model.graph.initializer == second.model.graph.initializer
+    return (
+        first.model.graph.node == second.model.graph.node
+        and first.model.graph.initializer == second.model.graph.initializer
+    )
 
 
 def _record_kept_variants(
-    spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
+    spec: ModelSpec,
+    original: Original,
+    manifest: Manifest,
+    variants: CheckedVariants,
+    graph: StagedGraph | None,
 ) -> Manifest:
-    """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
-    kept = [name for name in spec.variants if name in variants.written and not parse_variant(name).side] or [EXACT]
+    """The manifest with the specification's variants that were written, or else with the exact one.
+
+    Other files are removed.
+    """
+    kept = [
+        name for name in spec.variants if name in variants.written and not parse_variant(name).side
+    ] or [EXACT]
     forms = original.forms
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
     if graph is not None:
-        if spec.graph is not None:  # an ONNX file was simplified before it was cut, which may change its size
+        # An ONNX file was simplified before it was cut, which may change its size.
+        if spec.graph is not None:
             forms = {DENSE: Exported(graph.model, *onnx_file.measure_graph(graph.model))}
-        if len(names) != len(graph.exit_outputs[-1]):  # the network's own outputs are unknown, or include its early exits
+        # The network's own outputs are unknown, or include its early exits.
+        if len(names) != len(graph.exit_outputs[-1]):
             names = graph.exit_outputs[-1]
         notes += spec.notes
     if EXACT not in kept:
         variants.remove(EXACT)
-        notes += (f"without {EXACT}, the outputs of {min(kept)} count as the exact ones, although they may differ from your network's",)
+        notes += (
+            (
+                f"without {EXACT}, the outputs of {min(kept)} count as the exact ones, although"
+                " they may differ from your network's"
+            ),
+        )
     if spec.own_inputs and not spec.is_untouched:
-        notes += ("it takes images, but not its module's own tensors, because drlctl has trained the module or a form of it",)
+        notes += (
+            (
+                "it takes images, but not its module's own tensors, because drlctl has trained the"
+                " module or a form of it"
+            ),
+        )
+
     written = {}
     for name in kept:
         form = forms[parse_variant(name).form]
-        info = replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
+        info = replace(
+            variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops
+        )
         written[name] = variants.written[name]._replace(info=info)
-    written |= {name: each for name, each in variants.written.items() if name not in written}  # these have counted their own size
+
+    # These have counted their own size.
+    written |= {name: each for name, each in variants.written.items() if name not in written}
     return replace(attach_variants(manifest, written), output_names=names, notes=notes)
 
 
@@ -358,7 +493,9 @@ def _format_reason(exc: Exception) -> str:
 
 
 def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
-    """Requests with the untouched model's predictions; none if it answers the same request differently."""
+    """Requests with the untouched model's predictions; none if it answers the same request
+    differently.
+    """
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
     predictions = [original.answer(inputs) for inputs in requests]
     if measure_deviation(original.answer(requests[0]), predictions[0]).relative > TOLERANCE:
@@ -370,37 +507,61 @@ def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list
 
 
 def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
-    """A case whose variable axes have twice the length, if there are some and the untouched model takes it."""
+    """A case whose variable axes have twice the length, if there are some and the untouched model
+    takes it.
+    """
     inputs = request if spec.images is None else original.convert(request)
     doubled = []
     for own, tensor in zip(spec.own_inputs, inputs, strict=True):
         repeats = [1 if extent is not None else 2 for extent in own.shape or ()]
         doubled.append(np.tile(tensor, repeats + [1] * (tensor.ndim - len(repeats))))
-    if not sum(tensor.nbytes for tensor in inputs) < sum(tensor.nbytes for tensor in doubled) <= MAX_DOUBLED_BYTES:
+
+    if (
+        not sum(tensor.nbytes for tensor in inputs)
+        < sum(tensor.nbytes for tensor in doubled)
+        <= MAX_DOUBLED_BYTES
+    ):
         return []
+
     try:
         return [Case(doubled, original.answer(doubled))]
     except InvalidModel:
         return []  # many files declare lengths as variable that are not
 
 
-def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> StagedGraph:
-    """The network's graph with the specification's cuts.  Raises InvalidModel like `find_stages`, and the errors of ONNX Runtime."""
+def stage_as_specified(
+    spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]
+) -> StagedGraph:
+    """The network's graph with the specification's cuts.
+
+    Raises InvalidModel like `find_stages`, and the errors of ONNX Runtime.
+    """
     declared: list[onnx.ValueInfoProto] = []
     if spec.is_untouched:
         model, declared = prepare_graph(spec, model, inputs)
+
     num_exits = len(model.graph.output) if spec.has_exits or not spec.is_untouched else 1
-    _, cuts = find_stages(model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs)
+    _, cuts = find_stages(
+        model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs
+    )
     graph = stage_at(model, cuts, declared)
-    if (spec.has_exits or spec.is_trained_here) and any(len(outputs) > 1 for outputs in graph.exit_outputs):
-        raise InvalidModel(f"{spec.factory or 'the graph'} must return the logits of its exits shallowest first, from different depths")
+    if (spec.has_exits or spec.is_trained_here) and any(
+        len(outputs) > 1 for outputs in graph.exit_outputs
+    ):
+        raise InvalidModel(
+            f"{spec.factory or 'the graph'} must return the logits of its exits shallowest first,"
+            " from different depths"
+        )
     return graph
 
 
 def prepare_graph(
     spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]
 ) -> tuple[onnx.ModelProto, list[onnx.ValueInfoProto]]:
-    """A user's graph with the shapes of these inputs, and its inputs as it declares them.  Errors as for `stage_as_specified`."""
+    """A user's graph with the shapes of these inputs, and its inputs as it declares them.
+
+    Errors as for `stage_as_specified`.
+    """
     if any(own.dtype == "text" for own in (*spec.own_inputs, *spec.own_outputs)):
         raise InvalidModel("it takes or returns texts")
     simple = onnx_file.simplified(model) if spec.graph else model

@@ -1,10 +1,13 @@
-"""Writes the variants of a model, and compares each with the untouched model, which is the network before any cut or conversion.
+"""Writes the variants of a model, and compares each with the untouched model, which is the network
+before any cut or conversion.
 
-A variant is one version of the model's graph: the exact one, or a lossy one such as int8.  A cut is a place where one node can hand the
-computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
+A variant is one version of the model's graph: the exact one, or a lossy one such as int8. A cut is
+a place where one node can hand the computation to the next. The comparison (comparison.py) gives a
+difference for each cut, and one for the run without a cut (UNCUT).
 
-builder.py calls `add_exact` first, which drops the cuts that change the prediction, or `add_whole` for a graph that cannot be cut.
-Then it calls `add_lossy`, `add_resolution` or `add_other_model` for each further variant, and `remove` for one that fails.
+builder.py calls `add_exact` first, which drops the cuts that change the prediction, or `add_whole`
+for a graph that cannot be cut. Then it calls `add_lossy`, `add_resolution` or `add_other_model` for
+each further variant, and `remove` for one that fails.
 """
 
 from __future__ import annotations
@@ -36,8 +39,10 @@ from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 EXACT = "fp32"
 """The variant that must answer like the untouched model."""
 LOSSY_FACTOR, LOSSY_TOLERANCE = 3.0, 0.1
-"""At a cut, another variant may differ from the untouched model this many times as much as without one, plus this relative difference.
-Its cuts change where values are rounded, so they cannot be exact."""
+"""At a cut, another variant may differ from the untouched model this many times as much as without
+one, plus this relative difference. Its cuts change where values are rounded, so they cannot be
+exact.
+"""
 
 
 @dataclass
@@ -50,74 +55,123 @@ class CheckedVariants:
     inputs: tuple[TensorSpec, ...]
     """The tensors of a typical request."""
     cases: Sequence[Case]
-    """The requests and expected predictions that variants are compared with; empty if the model's predictions are random."""
+    """The requests and expected predictions that variants are compared with.
+
+    It is empty if the model's predictions are random.
+    """
     tolerance: float
     """Largest relative difference of the exact variant."""
     written: dict[str, WrittenVariant] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    """Notes for the user on the cuts, exits, variants or batching that the model has or lacks, and why."""
+    """Notes for the user on the cuts, exits, variants or batching that the model has or lacks, and
+    why.
+    """
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
-        """Write the exact variant, and return its graph without the cuts that change the prediction.
+        """Write the exact variant, and return its graph without the cuts that change the
+        prediction.
 
         Raises InvalidModel if it differs also without cuts, or if no cut remains.
         """
         num_stages = graph.num_stages
         while True:
-            differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
+            differences = self._check(
+                EXACT, write_segments(graph, self.inputs, self.directory, EXACT)
+            )
             self._require_faithful(differences[UNCUT])
-            failed = [cut for cut, difference in differences.items() if difference.relative > self.tolerance]
+            failed = [
+                cut
+                for cut, difference in differences.items()
+                if difference.relative > self.tolerance
+            ]
             if not failed:
                 break
             graph = graph.drop_cuts(failed)
+
         if graph.num_stages < num_stages:
-            self.notes.append(f"{num_stages - graph.num_stages} of {num_stages} partition points change the output, and are dropped")
+            self.notes.append(
+                f"{num_stages - graph.num_stages} of {num_stages} partition points change the"
+                " output, and are dropped"
+            )
         if reason := self.written[EXACT].unbatched:
             self.notes.append(f"no batches, because {reason}; nodes compute one request at a time")
         return graph
 
     def replace_exact(self, graph: StagedGraph, before: StagedGraph) -> None:
-        """Write the exact variant again with further exits.  On an error, restore the graph `before` and raise the error."""
+        """Write the exact variant again with further exits.
+
+        On an error, restore the graph `before` and raise the error.
+        """
         try:
-            differences = self._check(EXACT, write_segments(graph, self.inputs, self.directory, EXACT))
+            differences = self._check(
+                EXACT, write_segments(graph, self.inputs, self.directory, EXACT)
+            )
             self._require_faithful(combine_deviations(list(differences.values())))
         except Exception:
             self._check(EXACT, write_segments(before, self.inputs, self.directory, EXACT))
             raise
 
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
-        """Write the exact variant as one stage.  `outputs`: a typical prediction.  Raises InvalidModel if it differs."""
+        """Write the exact variant as one stage.
+
+        `outputs`: a typical prediction. Raises InvalidModel if it differs.
+        """
         specs = tuple(map(make_tensor_spec, outputs))
-        written = write_whole(model, self.inputs, specs, self.directory, EXACT, may_batch=bool(self.cases))
+        written = write_whole(
+            model, self.inputs, specs, self.directory, EXACT, may_batch=bool(self.cases)
+        )
         self._require_faithful(self._check(EXACT, written)[UNCUT])
         missing = "partitioning, batches" if written.unbatched else "partitioning"
-        self.notes.append(f"no {missing} or further variants, because {reason}; the model is offloaded as a whole")
+        self.notes.append(
+            f"no {missing} or further variants, because {reason}; the model is offloaded as a whole"
+        )
 
     def add_lossy(self, name: str, graph: StagedGraph) -> None:
-        """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut."""
+        """Write another variant. Raises InvalidModel if it fails, or is much worse at a cut."""
         differences = self._check(name, write_segments(graph, self.inputs, self.directory, name))
         if error := combine_deviations(list(differences.values())).error:
             raise InvalidModel(f"it fails on an example: {error}")
         limit = LOSSY_FACTOR * differences[UNCUT].relative + LOSSY_TOLERANCE
-        if failed := [cut for cut, difference in differences.items() if difference.relative > limit]:
+        if failed := [
+            cut for cut, difference in differences.items() if difference.relative > limit
+        ]:
             raise InvalidModel(f"the partition points {failed} change its output")
 
-    def add_resolution(self, name: str, base: str, graph: StagedGraph, preprocessing: VariantInput) -> None:
-        """Write the variant `base`, whose graph has been checked at every cut, at another resolution."""
+    def add_resolution(
+        self, name: str, base: str, graph: StagedGraph, preprocessing: VariantInput
+    ) -> None:
+        """Write the variant `base`, whose graph has been checked at every cut, at another
+        resolution.
+        """
         written = write_segments(graph, self.inputs, self.directory, name, self.written[base].info)
         self._add_adapted(name, written, graph.model, preprocessing)
 
     def add_other_model(self, name: str, other: OtherModel, examples: Examples) -> None:
-        """Write another model as a variant that is not cut.  Raises like `adapt_other_model`."""
+        """Write another model as a variant that is not cut. Raises like `adapt_other_model`."""
         manifest = attach_variants(self.manifest, self.written)
         model, preprocessing = adapt_other_model(other, manifest, examples)
         full = manifest.variants[EXACT]
-        written = write_whole(model, self.inputs, full.outputs[-1], self.directory, name, manifest.exit_ends)
-        self._add_adapted(name, written._replace(info=replace(written.info, varying=full.varying)), model, preprocessing)
+        written = write_whole(
+            model, self.inputs, full.outputs[-1], self.directory, name, manifest.exit_ends
+        )
+        self._add_adapted(
+            name,
+            written._replace(info=replace(written.info, varying=full.varying)),
+            model,
+            preprocessing,
+        )
 
-    def _add_adapted(self, name: str, written: WrittenVariant, model: onnx.ModelProto, preprocessing: VariantInput | None) -> None:
+    def _add_adapted(
+        self,
+        name: str,
+        written: WrittenVariant,
+        model: onnx.ModelProto,
+        preprocessing: VariantInput | None,
+    ) -> None:
         num_parameters, flops = measure_graph(model)
-        info = replace(written.info, preprocessing=preprocessing, num_parameters=num_parameters, flops=flops)
+        info = replace(
+            written.info, preprocessing=preprocessing, num_parameters=num_parameters, flops=flops
+        )
         self.written[name] = written._replace(info=info)
 
     def remove(self, name: str) -> None:
@@ -131,18 +185,24 @@ class CheckedVariants:
         differences = compare(Engine(self.directory), name, self.cases)
         absolute = combine_deviations(list(differences.values())).absolute
         is_known = math.isfinite(absolute) and bool(self.cases)
-        self.written[name] = written._replace(info=replace(written.info, largest_difference=absolute if is_known else None))
+        self.written[name] = written._replace(
+            info=replace(written.info, largest_difference=absolute if is_known else None)
+        )
         return differences
 
     def _require_faithful(self, difference: Deviation) -> None:
         if difference.error:
-            raise InvalidModel(f"the converted graph fails where the original model does not: {difference.error}")
+            raise InvalidModel(
+                f"the converted graph fails where the original model does not: {difference.error}"
+            )
         if difference.relative > self.tolerance:
             if math.isfinite(difference.absolute):
                 size = f"by up to {difference.absolute:.3g}"
             else:
                 size = "in their shapes or types"
-            raise InvalidModel(f"the outputs of the converted graph differ from those of the original model {size}")
+            raise InvalidModel(
+                f"the outputs of the converted graph differ from those of the original model {size}"
+            )
 
 
 def attach_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> Manifest:

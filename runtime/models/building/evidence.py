@@ -1,12 +1,15 @@
-"""Measures how often each lossy choice agrees with the full model, on the examples that no calibration has seen.
+"""Measures how often each lossy choice agrees with the full model, on the examples that no
+calibration has seen.
 
-The choices are each variant with each exit, and with each codec for images. Codecs for tensors are measured on the full variant only.
-No other combination is ever offered.
+The choices are each variant with each exit, and with each codec for images. Codecs for tensors are
+measured on the full variant only. No other combination is ever offered.
 
-A summary is the compact form of a prediction, such as a class or a list of objects (runtime/inference/quality.py).
+A summary is the compact form of a prediction, such as a class or a list of objects
+(runtime/inference/quality.py).
 
-A blind variant, such as a detector that was calibrated on empty roads, is right on every empty frame.  So agreement on the background
-does not count, but disagreement does.  The background is the empty predictions, and one that most of the examples share.
+A blind variant, such as a detector that was calibrated on empty roads, is right on every empty
+frame. So agreement on the background does not count, but disagreement does. The background is the
+empty predictions, and one that most of the examples share.
 """
 
 from __future__ import annotations
@@ -19,7 +22,14 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, ExitResults, sample_indices
-from drlctl.runtime.artifacts.losses import IMAGE_CODECS, MIN_EXAMPLES, Evidence, find_techniques, name_choice, name_codec
+from drlctl.runtime.artifacts.losses import (
+    IMAGE_CODECS,
+    MIN_EXAMPLES,
+    Evidence,
+    find_techniques,
+    name_choice,
+    name_codec,
+)
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
 from drlctl.runtime.errors import InvalidInput
@@ -38,9 +48,14 @@ from drlctl.runtime.transport.frames import count_frame_bytes
 BACKGROUND_SHARE = 2 / 3
 """A prediction that more of the examples share is background."""
 TENSOR_CODECS = ("fp16", "int8")
-"""Lossy codecs of tensors.  They are tested at all cuts at once, although a request passes at most two."""
+"""Lossy codecs of tensors.
+
+They are tested at all cuts at once, although a request passes at most two.
+"""
 IMAGE_SHARE, TENSOR_SHARE, MIN_FOR_CODECS = 0.5, 0.2, 16
-"""Each test of a codec runs the full model, so codecs get only these shares of the examples, but at least this number."""
+"""Each test of a codec runs the full model, so codecs get only these shares of the examples, but at
+least this number.
+"""
 NUM_FOR_ESTIMATE = 100
 """Number of examples for testing a codec that the build has not tested."""
 
@@ -62,7 +77,10 @@ class GradedExample(NamedTuple):
 
 
 def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExample:
-    """Run each exit of each variant once.  Without a label, a prediction is right if it agrees with the full model's."""
+    """Run each exit of each variant once.
+
+    Without a label, a prediction is right if it agrees with the full model's.
+    """
     manifest = engine.manifest
     reading = manifest.reading
     kind = make_prediction_kind(manifest)
@@ -71,48 +89,87 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
         inputs = examples.get_sent_inputs(index)
         if isinstance(examples.images, ImageFiles):
             inputs = [manifest.decode(inputs[0], variant)]
-        outputs[variant] = [engine.run(variant, 0, end, exit, inputs) for exit, end in enumerate(manifest.exit_ends)]
+        outputs[variant] = [
+            engine.run(variant, 0, end, exit, inputs) for exit, end in enumerate(manifest.exit_ends)
+        ]
     exact = outputs[manifest.full_variant][-1]
     summary = kind.summarise(exact)
     label = examples.labels[index] if examples.has_labels else summary
 
     def agrees(found: Tensors) -> float:
-        if manifest.prediction_type == TENSORS and 1 - measure_deviation(found, exact).relative < kind.right_from:
+        if (
+            manifest.prediction_type == TENSORS
+            and 1 - measure_deviation(found, exact).relative < kind.right_from
+        ):
             return 0.0  # a summary has only some of the values
         return kind.measure_agreement(found, summary)
 
     def read_scores(found: Tensors) -> np.ndarray:
-        return found[reading.outputs[0]].reshape(-1) if manifest.prediction_type == CLASS else np.empty(0)
+        return (
+            found[reading.outputs[0]].reshape(-1)
+            if manifest.prediction_type == CLASS
+            else np.empty(0)
+        )
 
     def compute_entropy(found: Tensors) -> float:
-        return float(compute_normalised_entropy(reading.to_logits(read_scores(found)))) if manifest.prediction_type == CLASS else 0.0
+        return (
+            float(compute_normalised_entropy(reading.to_logits(read_scores(found))))
+            if manifest.prediction_type == CLASS
+            else 0.0
+        )
 
     def check(found: Tensors) -> float:
         if not (np.isfinite(read_scores(found)).all() and np.isfinite(read_scores(exact)).all()):
             return -MIN_MARGIN
-        return float(compute_checks(read_logits(reading, read_scores(found)), read_logits(reading, read_scores(exact))))
+        return float(
+            compute_checks(
+                read_logits(reading, read_scores(found)), read_logits(reading, read_scores(exact))
+            )
+        )
 
-    is_classifier = manifest.prediction_type == CLASS and reading.expand_scores(read_scores(exact)).size > 1
+    is_classifier = (
+        manifest.prediction_type == CLASS and reading.expand_scores(read_scores(exact)).size > 1
+    )
     return GradedExample(
         examples.select_rows(slice(index, index + 1)),
         summary,
         read_scores(exact),
         agrees={variant: list(map(agrees, exits)) for variant, exits in outputs.items()},
-        is_right={variant: [kind.is_right(found, label) for found in exits] for variant, exits in outputs.items()},
-        entropies={variant: list(map(compute_entropy, exits)) for variant, exits in outputs.items()},
-        checks={variant: list(map(check, exits)) for variant, exits in outputs.items() if is_classifier},
+        is_right={
+            variant: [kind.is_right(found, label) for found in exits]
+            for variant, exits in outputs.items()
+        },
+        entropies={
+            variant: list(map(compute_entropy, exits)) for variant, exits in outputs.items()
+        },
+        checks={
+            variant: list(map(check, exits)) for variant, exits in outputs.items() if is_classifier
+        },
     )
 
 
 def collect_results(graded: Sequence[GradedExample], variant: str) -> ExitResults:
     """The results of one variant."""
     correct = np.array([each.is_right[variant] for each in graded], np.uint8)
-    checks = np.array([each.checks[variant] for each in graded], np.float32).T if graded[0].checks else None
-    return ExitResults(correct=correct.T, entropies=np.array([each.entropies[variant] for each in graded]).T, checks=checks)
+    checks = (
+        np.array([each.checks[variant] for each in graded], np.float32).T
+        if graded[0].checks
+        else None
+    )
+    return ExitResults(
+        correct=correct.T,
+        entropies=np.array([each.entropies[variant] for each in graded]).T,
+        checks=checks,
+    )
 
 
-def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[GradedExample]) -> dict[str, Evidence]:
-    """The evidence for each lossy choice, by its name.  `manifest`: the engine's, with measured times and thresholds."""
+def collect_evidence(
+    engine: Engine, manifest: Manifest, graded: Sequence[GradedExample]
+) -> dict[str, Evidence]:
+    """The evidence for each lossy choice, by its name.
+
+    `manifest`: the engine's, with measured times and thresholds.
+    """
     is_background = _find_background(manifest, [each.summary for each in graded])
     evidence = {}
     for choice in _list_choices(manifest):
@@ -121,14 +178,21 @@ def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[Graded
             exits = np.full(len(graded), choice.exit)
             if choice.early_exit:
                 thresholds = manifest.variants[choice.variant].exit_thresholds
-                exits = np.minimum(take_exits(collect_results(graded, choice.variant).entropies, thresholds), exits)
+                exits = np.minimum(
+                    take_exits(collect_results(graded, choice.variant).entropies, thresholds), exits
+                )
             agrees = np.array([each.agrees[choice.variant] for each in graded])[tested, exits]
             sent_shares = np.ones(1)
         else:
             share = IMAGE_SHARE if is_for_images(choice.codec) else TENSOR_SHARE
-            tested = np.argsort(is_background, kind="stable")[: max(MIN_FOR_CODECS, round(share * len(graded)))]
+            tested = np.argsort(is_background, kind="stable")[
+                : max(MIN_FOR_CODECS, round(share * len(graded)))
+            ]
             cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
-            agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.variant, choice.codec), cases))
+            agrees, sent_shares = np.transpose(
+                map_in_threads(partial(_try_codec, engine, choice.variant, choice.codec), cases)
+            )
+
         techniques = find_techniques(manifest, choice)
         evidence[name_choice(techniques)] = Evidence(
             techniques=tuple(techniques),
@@ -141,9 +205,11 @@ def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[Graded
 
 
 def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> float:
-    """The share of the full model's predictions that a lossy codec changes: from the manifest's evidence, or else from a test now.
+    """The share of the full model's predictions that a lossy codec changes: from the manifest's
+    evidence, or else from a test now.
 
-    Few examples cannot show that a codec is harmless.  So it counts as changing one prediction more (Laplace's rule of succession).
+    Few examples cannot show that a codec is harmless. So it counts as changing one prediction more
+    (Laplace's rule of succession).
     """
     manifest = engine.manifest
     known = (manifest.evidence or {}).get(name_codec(codec))
@@ -153,9 +219,19 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
     def measure_change(index: int) -> float:
         example = examples.select_rows(slice(index, index + 1))
         exact = engine.run(manifest.full_variant, *manifest.whole_segment, example.inputs(0))
-        return 1 - _try_codec(engine, manifest.full_variant, codec, (example, make_prediction_kind(manifest).summarise(exact)))[0]
+        return (
+            1
+            - _try_codec(
+                engine,
+                manifest.full_variant,
+                codec,
+                (example, make_prediction_kind(manifest).summarise(exact)),
+            )[0]
+        )
 
-    changed = map_in_threads(measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist())
+    changed = map_in_threads(
+        measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist()
+    )
     return (sum(changed) + 1) / (len(changed) + 2)
 
 
@@ -163,8 +239,11 @@ def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.
     """bool [N]: the exact predictions that a blind variant would make too."""
     kind = KINDS[manifest.prediction_type]
     is_background = np.array([summary.ndim > 0 and not summary.any() for summary in summaries])
-    for index in sample_indices(len(summaries), MIN_EXAMPLES):  # a prediction that most examples share is among these
-        is_same = np.array([kind.compare(summaries[index], other) >= kind.right_from for other in summaries])
+    # A prediction that most examples share is among these.
+    for index in sample_indices(len(summaries), MIN_EXAMPLES):
+        is_same = np.array(
+            [kind.compare(summaries[index], other) >= kind.right_from for other in summaries]
+        )
         if is_same.mean() > BACKGROUND_SHARE:
             is_background |= is_same
     return is_background
@@ -182,12 +261,18 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
                 yield replace(whole, exit=exit + 1, early_exit=True)
         if manifest.images is not None:
             yield from (replace(whole, codec=codec) for codec in IMAGE_CODECS)
+
     if manifest.num_stages > 1:
         yield from (replace(exact, codec=codec) for codec in TENSOR_CODECS)
 
 
-def _try_codec(engine: Engine, variant: str, codec: str, case: tuple[Examples, np.ndarray]) -> tuple[float, float]:
-    """How far a variant keeps the exact prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
+def _try_codec(
+    engine: Engine, variant: str, codec: str, case: tuple[Examples, np.ndarray]
+) -> tuple[float, float]:
+    """How far a variant keeps the exact prediction, and the share of the bytes that is sent.
+
+    `case`: one example and its exact summary.
+    """
     manifest = engine.manifest
     example, summary = case
     last_cut = 0 if is_for_images(codec) else manifest.num_stages - 1
@@ -197,8 +282,11 @@ def _try_codec(engine: Engine, variant: str, codec: str, case: tuple[Examples, n
         for cut in range(last_cut):
             plain = engine.run(variant, cut, cut + 1, None, unpack(payload).tensors)
             payload = pack(plain, codec)
-        outputs = engine.run(variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors)
+        outputs = engine.run(
+            variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors
+        )
     except InvalidInput:
         return 0.0, 1.0
+
     sent_share = count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in plain))
     return make_prediction_kind(manifest).measure_agreement(outputs, summary), sent_share

@@ -1,10 +1,11 @@
 """Early exits for a finished classifier, fitted to its own predictions.
 
-That needs neither labels nor torch, and the network does not change. An exit is a logistic regression
-on the mean and the standard deviation of each channel at a partition point. Each variant has other
-features there, so it gets exits of its own, which all imitate the full model.
+That needs neither labels nor torch, and the network does not change. An exit is a logistic
+regression on the mean and the standard deviation of each channel at a partition point. Each variant
+has other features there, so it gets exits of its own, which all imitate the full model.
 
-Source: Alain and Bengio, "Understanding intermediate layers using linear classifier probes", ICLR workshop 2017.
+Source: Alain and Bengio, "Understanding intermediate layers using linear classifier probes", ICLR
+workshop 2017.
 """
 
 from __future__ import annotations
@@ -60,9 +61,18 @@ class _Head(NamedTuple):
 
 
 class ExitFitter:
-    """Fits exits to the variants of a graph with one output of class scores. Methods raise InvalidModel."""
+    """Fits exits to the variants of a graph with one output of class scores.
 
-    def __init__(self, exact: StagedGraph, reading: Reading, convert: Callable[[Tensors], Tensors], train: Examples) -> None:
+    Methods raise InvalidModel.
+    """
+
+    def __init__(
+        self,
+        exact: StagedGraph,
+        reading: Reading,
+        convert: Callable[[Tensors], Tensors],
+        train: Examples,
+    ) -> None:
         """`convert` turns an example into the inputs of `exact`."""
         self._exact = exact
         self._reading = reading
@@ -73,15 +83,25 @@ class ExitFitter:
             raise InvalidModel("the network must have one output of float32")
 
         flops = {cut.tensors: cut.flops for cut in find_cuts(exact.model.graph)}
-        shares = {cut: flops.get(exact.cuts[cut], 0) / max(1, *flops.values()) for cut in range(1, exact.num_stages)}
-        self.places = {cut: share for cut, share in shares.items() if 0 < share < LAST_PLACE and _find_features(exact, cut)}
+        shares = {
+            cut: flops.get(exact.cuts[cut], 0) / max(1, *flops.values())
+            for cut in range(1, exact.num_stages)
+        }
+        self.places = {
+            cut: share
+            for cut, share in shares.items()
+            if 0 < share < LAST_PLACE and _find_features(exact, cut)
+        }
         """Each cut at which an exit can branch off -> the share of the operations before it."""
         self._logits: np.ndarray | None = None
         """The full model's, for the training examples."""
         self._exact_heads: dict[int, _Head] = {}
 
     def find_paying_cut(self, unseen: Examples) -> tuple[int, str]:
-        """The cut whose exit saves most in a cascade, and a description of its gain. Raises InvalidModel if that is small."""
+        """The cut whose exit saves most in a cascade, and a description of its gain.
+
+        Raises InvalidModel if that is small.
+        """
         cuts = self._require_places()
         heads = self._fit(self._exact, cuts, None)
         logits, *features = self._observe(self._exact, cuts, unseen, None)
@@ -89,27 +109,41 @@ class ExitFitter:
             raise InvalidModel("the network gives all examples the same class")
 
         passed = {
-            cut: 1 - calibrate(compute_checks(head.predict(values), logits), DEFAULT_AGREEMENT).escalation_rate
+            cut: 1
+            - calibrate(
+                compute_checks(head.predict(values), logits), DEFAULT_AGREEMENT
+            ).escalation_rate
             for cut, head, values in zip(cuts, heads, features, strict=True)
         }
         best = max(cuts, key=lambda cut: passed[cut] - self.places[cut])
         saving = max(0.0, passed[best] - self.places[best])
         text = (
-            f"{passed[best]:.0%} of {len(logits)} examples can leave early at {DEFAULT_AGREEMENT:.0%} agreement,"
-            f" which saves {saving:.0%} of the operations"
+            f"{passed[best]:.0%} of {len(logits)} examples can leave early at"
+            f" {DEFAULT_AGREEMENT:.0%} agreement, which saves {saving:.0%} of the operations"
         )
         if saving < LEAST_SAVING:
             raise InvalidModel(f"only {text}")
         return best, text
 
-    def add_exits(self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None = None) -> StagedGraph:
-        """A variant's graph with exits at these cuts. Their outputs have the shape and the meaning of the network's."""
+    def add_exits(
+        self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None = None
+    ) -> StagedGraph:
+        """A variant's graph with exits at these cuts.
+
+        Their outputs have the shape and the meaning of the network's.
+        """
         self._require_places()
         model = deepcopy(graph.model)
         heads = self._fit(graph, cuts, preprocessing)
-        names = [self._append_head(model, _append_pooling(model, graph, cut), head) for cut, head in zip(cuts, heads, strict=True)]
+        names = [
+            self._append_head(model, _append_pooling(model, graph, cut), head)
+            for cut, head in zip(cuts, heads, strict=True)
+        ]
         for index, name in enumerate(names):
-            model.graph.output.insert(index, helper.make_tensor_value_info(name, TensorProto.FLOAT, self._output.shape))
+            model.graph.output.insert(
+                index, helper.make_tensor_value_info(name, TensorProto.FLOAT, self._output.shape)
+            )
+
         outputs = [*([name] for name in names), *graph.exit_outputs]
         return StagedGraph(model, graph.cuts, outputs, [*cuts, graph.num_stages], graph.declared)
 
@@ -118,19 +152,31 @@ class ExitFitter:
             raise InvalidModel("no partition point has suitable features")
         return list(self.places)
 
-    def _fit(self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None) -> list[_Head]:
+    def _fit(
+        self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None
+    ) -> list[_Head]:
         if graph is self._exact and self._exact_heads.keys() >= set(cuts):
             return [self._exact_heads[cut] for cut in cuts]
         logits, *features = self._observe(graph, cuts, self._train, preprocessing)
         if self._logits is None:
-            self._logits = logits if graph is self._exact else self._observe(self._exact, (), self._train, None)[0]
+            self._logits = (
+                logits
+                if graph is self._exact
+                else self._observe(self._exact, (), self._train, None)[0]
+            )
 
         heads = [_fit_head(values, self._logits) for values in features]
         if graph is self._exact:
             self._exact_heads.update(zip(cuts, heads, strict=True))
         return heads
 
-    def _observe(self, graph: StagedGraph, cuts: Sequence[int], examples: Examples, preprocessing: VariantInput | None) -> list[np.ndarray]:
+    def _observe(
+        self,
+        graph: StagedGraph,
+        cuts: Sequence[int],
+        examples: Examples,
+        preprocessing: VariantInput | None,
+    ) -> list[np.ndarray]:
         """The logits of a graph's last exit [N, classes], and then its features [N, F] at each cut."""
         model = deepcopy(graph.model)
         pooled = [_append_pooling(model, graph, cut) for cut in cuts]
@@ -139,44 +185,77 @@ class ExitFitter:
         read = self._make_reader(examples, preprocessing)
 
         def run(index: int) -> Any:
-            return session.run([*graph.exit_outputs[-1], *pooled], dict(zip(graph.cuts[0], read(index), strict=True)))
+            return session.run(
+                [*graph.exit_outputs[-1], *pooled],
+                dict(zip(graph.cuts[0], read(index), strict=True)),
+            )
 
         rows = map_in_threads(run, sample_indices(len(examples.labels), MAX_FITTED).tolist())
-        scores, *features = (np.stack(column).reshape(len(rows), -1) for column in zip(*rows, strict=True))
+        scores, *features = (
+            np.stack(column).reshape(len(rows), -1) for column in zip(*rows, strict=True)
+        )
         return [self._reading.to_logits(scores), *features]
 
-    def _make_reader(self, examples: Examples, preprocessing: VariantInput | None) -> Callable[[int], Tensors]:
-        """The function from the index of an example to a graph's inputs. It decodes a file as a node does."""
+    def _make_reader(
+        self, examples: Examples, preprocessing: VariantInput | None
+    ) -> Callable[[int], Tensors]:
+        """The function from the index of an example to a graph's inputs.
+
+        It decodes a file as a node does.
+        """
         if preprocessing is None:
             return lambda index: self._convert(examples.inputs(index))
         own = OwnInputs(preprocessing)
         if isinstance(examples.images, ImageFiles) and preprocessing.images is not None:
             _, channels, height, width = preprocessing.input.shape
-            files = ImageFiles(examples.images.files, channels, Frame(height, width, preprocessing.images))
+            files = ImageFiles(
+                examples.images.files, channels, Frame(height, width, preprocessing.images)
+            )
             examples = replace(examples, images=files)
         return lambda index: own.convert([own.resize(examples.inputs(index)[0])])
 
     def _append_head(self, model: onnx.ModelProto, features: str, head: _Head) -> str:
-        if self._reading.is_binary:  # its single logit is the difference of the logits of its two classes
-            weights = [np.diff(array[..., head.columns]).astype(np.float32) for array in (head.weight, head.bias)]
+        # Its single logit is the difference of the logits of its two classes.
+        if self._reading.is_binary:
+            weights = [
+                np.diff(array[..., head.columns]).astype(np.float32)
+                for array in (head.weight, head.bias)
+            ]
             scores = append_node(model, "Gemm", features, *weights)
         else:
-            scores = append_node(model, "Gemm", features, head.weight.astype(np.float32), head.bias.astype(np.float32))
+            scores = append_node(
+                model,
+                "Gemm",
+                features,
+                head.weight.astype(np.float32),
+                head.bias.astype(np.float32),
+            )
             scores = append_node(model, "Gather", scores, head.columns, axis=1)
         if self._reading.scores == PROBABILITIES:
             scores = append_node(model, "Sigmoid" if self._reading.is_binary else "Softmax", scores)
-        return append_node(model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64))
+
+        return append_node(
+            model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64)
+        )
 
 
 def _find_features(graph: StagedGraph, cut: int) -> tuple[str, tuple[int, ...]] | None:
     """The name and the shape of the largest tensor of features at a cut."""
     tensors = zip(graph.cuts[cut], graph.get_specs(cut), strict=True)
-    found = [(name, spec.shape) for name, spec in tensors if spec.dtype in FEATURE_TYPES and len(spec.shape) > 1 and spec.shape[0] == 1]
+    found = [
+        (name, spec.shape)
+        for name, spec in tensors
+        if spec.dtype in FEATURE_TYPES and len(spec.shape) > 1 and spec.shape[0] == 1
+    ]
     return max(found, key=lambda pair: math.prod(pair[1]), default=None)
 
 
 def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str:
-    """Append nodes that reduce a cut's features to float32 [N, F], and return the name of their output. Flat features stay as they are."""
+    """Append nodes that reduce a cut's features to float32 [N, F], and return the name of their
+    output.
+
+    Flat features stay as they are.
+    """
     found = _find_features(graph, cut)
     if found is None:
         raise InvalidModel(f"partition point {cut} has no suitable features")
@@ -190,8 +269,14 @@ def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str
         tensor = append_node(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
     mean = append_node(model, "GlobalAveragePool", tensor)
     square = append_node(model, "GlobalAveragePool", append_node(model, "Mul", tensor, tensor))
-    variance = append_node(model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean)))
-    return append_node(model, "Flatten", append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1))
+    variance = append_node(
+        model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean))
+    )
+    return append_node(
+        model,
+        "Flatten",
+        append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1),
+    )
 
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
@@ -199,23 +284,33 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     from scipy.optimize import minimize  # takes a second, which a build without data saves
     from scipy.special import log_softmax
 
-    # Only the K classes that occur are fitted.  The parameters are [F + 1, K], with the bias in the last row.
+    # Only the K classes that occur are fitted. The parameters are [F + 1, K], with the bias in the
+    # last row.
     seen, labels = np.unique(scores.argmax(axis=1), return_inverse=True)
     targets = np.eye(len(seen), dtype=np.float32)[labels]
     mean = features.mean(axis=0)
     deviation = features.std(axis=0) + 1e-3 * features.std() + 1e-9
-    scaled = np.pad((features - mean) / deviation, [(0, 0), (0, 1)], constant_values=1)  # the column of ones gives the bias
+    # The column of ones gives the bias.
+    scaled = np.pad((features - mean) / deviation, [(0, 0), (0, 1)], constant_values=1)
 
     def compute_loss(flat: np.ndarray) -> tuple[float, np.ndarray]:
         logs = log_softmax(scaled @ flat.astype(np.float32).reshape(-1, len(seen)), axis=1)
         gradient = scaled.T @ (np.exp(logs) - targets) / len(labels)
-        return DECAY * flat @ flat - (logs * targets).sum() / len(labels), 2 * DECAY * flat + gradient.ravel()
+        return DECAY * flat @ flat - (logs * targets).sum() / len(
+            labels
+        ), 2 * DECAY * flat + gradient.ravel()
 
     start = np.zeros(scaled.shape[1] * len(seen))
-    fitted = minimize(compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}).x.reshape(-1, len(seen))
+    fitted = minimize(
+        compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}
+    ).x.reshape(-1, len(seen))
 
     # The head gets raw features, so the standardisation is folded into its weights.
     weight = fitted[:-1] / deviation[:, None]
     columns = np.full(scores.shape[1], len(seen), np.int64)
     columns[seen] = np.arange(len(seen))
-    return _Head(np.pad(weight, [(0, 0), (0, 1)]), np.append(fitted[-1] - mean @ weight, UNSEEN_LOGIT), columns)
+    return _Head(
+        np.pad(weight, [(0, 0), (0, 1)]),
+        np.append(fitted[-1] - mean @ weight, UNSEEN_LOGIT),
+        columns,
+    )

@@ -1,4 +1,4 @@
-"""Build the model of a user's ONNX file.  This needs no torch."""
+"""Build the model of a user's ONNX file. This needs no torch."""
 
 from __future__ import annotations
 
@@ -17,9 +17,13 @@ if TYPE_CHECKING:
 
 
 def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> None:
-    """Write the model into an empty directory.  Raises like `examples_of` and `write_model`."""
+    """Write the model into an empty directory. Raises like `examples_of` and `write_model`."""
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
     model = read_graph(file)
-    original = Original({DENSE: Exported(replace_maps(model), *measure_graph(model))}, wrap_onnx_model(model), make_converter(spec))
+    original = Original(
+        {DENSE: Exported(replace_maps(model), *measure_graph(model))},
+        wrap_onnx_model(model),
+        make_converter(spec),
+    )
     write_model(spec, original, classes, splits, directory, progress)

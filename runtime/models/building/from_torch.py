@@ -1,8 +1,11 @@
-"""Build the model of a PyTorch network: train and compress it if it is specified so, and export it.  Needs the `train` extra.
+"""Build the model of a PyTorch network: train and compress it if it is specified so, and export it.
 
-A form is the network as it is (DENSE) or a changed copy, such as a pruned one.  Each form is exported as one ONNX graph.
-`untouched` runs the DENSE network in PyTorch, so that the graphs can be compared with it.
-`spec.is_untouched` says that nodes run a user's network as it is, with its own inputs and without a training here.
+Needs the `train` extra.
+
+A form is the network as it is (DENSE) or a changed copy, such as a pruned one. Each form is
+exported as one ONNX graph. `untouched` runs the DENSE network in PyTorch, so that the graphs can be
+compared with it. `spec.is_untouched` says that nodes run a user's network as it is, with its own
+inputs and without a training here.
 """
 
 from __future__ import annotations
@@ -20,8 +23,19 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.any_length import check_lengths
-from drlctl.runtime.models.building.builder import Exported, Original, make_converter, plan_ordered_exits, stage_as_specified, write_model
-from drlctl.runtime.models.building.fitted_labels import AGREEMENT, label_by_network, renumber_labels
+from drlctl.runtime.models.building.builder import (
+    Exported,
+    Original,
+    make_converter,
+    plan_ordered_exits,
+    stage_as_specified,
+    write_model,
+)
+from drlctl.runtime.models.building.fitted_labels import (
+    AGREEMENT,
+    label_by_network,
+    renumber_labels,
+)
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
 from drlctl.runtime.models.graph.onnx_file import read_tensor_type
@@ -44,72 +58,133 @@ TRAINING_SHARE = 0.8
 
 
 def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
-    """Write the model into a new directory.  If that has a file TRAINED_NAME, its weights take the place of a training.
+    """Write the model into a new directory.
 
-    Raises InvalidModel for a network that cannot be exported, and like `examples_of` and `write_model`.
+    If that has a file TRAINED_NAME, its weights take the place of a training.
+
+    Raises InvalidModel for a network that cannot be exported, and like `examples_of` and
+    `write_model`.
     """
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
-    if spec.fitted_classes:  # a training job made the weights, and its classes may differ from those of the data set
+    # A training job made the weights, and its classes may differ from those of the data set.
+    if spec.fitted_classes:
         spec, splits = _relabel_examples(spec, classes, splits)
         classes = spec.fitted_classes
+
     train = splits["train"]
     convert = make_converter(spec)
     inputs = convert(train.inputs(0))
     training_share = TRAINING_SHARE if spec.is_trained_here else 0.0
     with use_one_thread():
         if spec.is_trained_here:
-            networks = make_forms(spec, len(classes), train, directory / TRAINED_NAME, scale_progress(progress, 0.0, training_share))
+            networks = make_forms(
+                spec,
+                len(classes),
+                train,
+                directory / TRAINED_NAME,
+                scale_progress(progress, 0.0, training_share),
+            )
         else:
             networks = {DENSE: make_untrained_network(spec, len(classes), inputs)}
+
         progress("exporting", training_share)
-        untouched = pool_predictions(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
+        untouched = pool_predictions(
+            wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs)
+        )
         forms = {}
-        if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
-            # Texts differ in length, so try an export for any length first.  If that fails, the export below fixes the length.
+
+        # The ids of tokens.
+        if (
+            spec.is_untouched
+            and spec.input.dtype in ("int32", "int64")
+            and len(spec.input.shape) == 2
+        ):
+            # Texts differ in length, so try an export for any length first. If that fails, the
+            # export below fixes the length.
             try:
                 form = export_network(spec, networks[DENSE], inputs, is_varying=True)
                 check_lengths(form.model, untouched, inputs)
                 spec = _adopt_shapes(spec, form.model.graph)
                 forms = {DENSE: form}
             except InvalidModel as exc:
-                spec = replace(spec, warnings=(*spec.warnings, f"it takes only inputs of length {spec.input.shape[1]}, because {exc}"))
-        forms = forms or {name: export_network(spec, network, inputs) for name, network in networks.items()}
+                spec = replace(
+                    spec,
+                    warnings=(
+                        *spec.warnings,
+                        f"it takes only inputs of length {spec.input.shape[1]}, because {exc}",
+                    ),
+                )
+
+        forms = forms or {
+            name: export_network(spec, network, inputs) for name, network in networks.items()
+        }
         original = Original(forms, untouched, convert)
-        write_model(spec, original, classes, splits, directory, scale_progress(progress, training_share, 1.0))
+        write_model(
+            spec,
+            original,
+            classes,
+            splits,
+            directory,
+            scale_progress(progress, training_share, 1.0),
+        )
 
 
 def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:
     """The specification whose inputs and outputs have the variable axes of the graph."""
-    outputs = zip(spec.own_outputs, graph.output, strict=False)  # of exits, which have one shape, the specification has only the last
+    # Of exits, which have one shape, the specification has only the last.
+    outputs = zip(spec.own_outputs, graph.output, strict=False)
     return replace(
         spec,
         own_inputs=tuple(map(read_tensor_type, graph.input)),
-        own_outputs=tuple(replace(read_tensor_type(value), name=own.name) for own, value in outputs),
+        own_outputs=tuple(
+            replace(read_tensor_type(value), name=own.name) for own, value in outputs
+        ),
     )
 
 
-def _relabel_examples(spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]) -> tuple[ModelSpec, dict[str, Examples]]:
-    """Relabel the examples from the data set's `classes` to the training job's.  A note says so if the network gave the labels."""
+def _relabel_examples(
+    spec: ModelSpec, classes: tuple[str, ...], splits: dict[str, Examples]
+) -> tuple[ModelSpec, dict[str, Examples]]:
+    """Relabel the examples from the data set's `classes` to the training job's.
+
+    A note says so if the network gave the labels.
+    """
     if not spec.has_labels:
         return spec, splits
     if (same := renumber_labels(splits, classes, spec.fitted_classes)) is not None:
         return spec, same
+
     convert = make_converter(spec)
-    network = wrap_torch_module(make_untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0))))
+    network = wrap_torch_module(
+        make_untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0)))
+    )
+
     # A network that has exits, or is prepared for a training, returns its final logits last.
     output = spec.reading.outputs[0] if spec.is_untouched and not spec.has_exits else -1
     with use_one_thread():
-        labelled = label_by_network(lambda inputs: list(network(convert(inputs)).values())[output], splits)
+        labelled = label_by_network(
+            lambda inputs: list(network(convert(inputs)).values())[output], splits
+        )
     return replace(spec, notes=tuple(dict.fromkeys((*spec.notes, AGREEMENT)))), labelled
 
 
-def export_network(spec: ModelSpec, network: nn.Module, inputs: Tensors, *, is_varying: bool = False) -> Exported:
-    """The graph of a network, with its size.  Raises InvalidModel like `export_graph`."""
-    network.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]  # else a flatten is exported as a gather
+def export_network(
+    spec: ModelSpec, network: nn.Module, inputs: Tensors, *, is_varying: bool = False
+) -> Exported:
+    """The graph of a network, with its size. Raises InvalidModel like `export_graph`."""
+    # Else a flatten is exported as a gather.
+    network.to(memory_format=torch.contiguous_format)  # type: ignore[call-overload]
     tensors = [torch.tensor(each) for each in inputs]
-    flops = count_flops(network, [tensor.clone() for tensor in tensors])  # a network may change its inputs
-    model = export_graph(network, tensors, tuple(spec.inputs), keeps_names=not spec.is_untouched, is_varying=is_varying)
+    # A network may change its inputs.
+    flops = count_flops(network, [tensor.clone() for tensor in tensors])
+    model = export_graph(
+        network,
+        tensors,
+        tuple(spec.inputs),
+        keeps_names=not spec.is_untouched,
+        is_varying=is_varying,
+    )
     if spec.pooling:
         append_pooling(model.graph, spec.pooling)
     return Exported(model, count_parameters(network), flops)
@@ -128,6 +203,7 @@ def check_buildable(spec: ModelSpec) -> None:
         network = make_untrained_network(spec, len(spec.fitted_classes or classes), inputs)
         model = export_network(spec, network, inputs).model
         check_forms(spec, network, torch.from_numpy(inputs[0]))
+
     graph = stage_as_specified(spec, model, inputs)
     exits = plan_ordered_exits(spec, graph, splits["train"])
     for kind in sorted({parse_variant(name).graph for name in spec.variants}):

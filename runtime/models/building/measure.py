@@ -1,9 +1,12 @@
-"""Measurements of a built model: times, accuracies, agreement with the full model, and the thresholds of early exits.
+"""Measurements of a built model: times, accuracies, agreement with the full model, and the
+thresholds of early exits.
 
-A build calls `measure` when the model's files are written.  It runs each variant, such as fp32 or int8, and completes the manifest.
-A network is a chain of stages, and an exit is a place where a head can compute a prediction.  The times of the stages and heads on this host
-become the reference times, against which other hosts state their speed.  A request leaves at an early exit if the entropy of the prediction
-there is below the exit's threshold.  `SPLITS[0]` is the validation split, which gives the thresholds and the inputs that are timed.
+A build calls `measure` when the model's files are written. It runs each variant, such as fp32 or
+int8, and completes the manifest. A network is a chain of stages, and an exit is a place where a
+head can compute a prediction. The times of the stages and heads on this host become the reference
+times, against which other hosts state their speed. A request leaves at an early exit if the entropy
+of the prediction there is below the exit's threshold. `SPLITS[0]` is the validation split, which
+gives the thresholds and the inputs that are timed.
 """
 
 from __future__ import annotations
@@ -17,7 +20,13 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
+from drlctl.runtime.artifacts.examples import (
+    SPLITS,
+    Examples,
+    ExitResults,
+    sample_indices,
+    save_examples,
+)
 from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
@@ -35,19 +44,31 @@ from drlctl.runtime.transport.codecs.payload import pack
 NUM_ROUNDS = 60
 MIN_ROUNDS = 3
 MAX_S = 1.0
-"""Large networks get fewer rounds, so that the measurement takes about this long for each variant."""
+"""Large networks get fewer rounds, so that the measurement takes about this long for each variant.
+"""
 NUM_REPEATS = 4
-"""Consecutive runs of a segment.  The first one is not measured, because it fills the caches."""
+"""Consecutive runs of a segment. The first one is not measured, because it fills the caches."""
 NUM_DECODED = 40
 """Number of images whose decoding is timed."""
 MAX_PARAMETERS = 16
-"""Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
+"""Largest number of values in a tensor with sizes or settings.
+
+Paddings have two for each of at most 8 axes.
+"""
 MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
 
-def measure(directory: Path, examples: dict[str, Examples], progress: Progress, *, has_fitted_exits: bool = False) -> Manifest:
-    """The directory's manifest with its measurements.  It also saves the examples, and labels unlabelled ones with exact predictions.
+def measure(
+    directory: Path,
+    examples: dict[str, Examples],
+    progress: Progress,
+    *,
+    has_fitted_exits: bool = False,
+) -> Manifest:
+    """The directory's manifest with its measurements.
+
+    It also saves the examples, and labels unlabelled ones with exact predictions.
 
     Only exits that were trained with the network get thresholds. Fitted ones answer in a cascade.
     """
@@ -55,14 +76,22 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress, 
     graded = {}
     for number, (split, part) in enumerate(examples.items() if engine.manifest.dataset else ()):
         progress(f"running all variants on the {split} examples", 0.5 + 0.15 * number)
-        graded[split] = map_in_threads(partial(grade_example, engine, part), range(len(part.labels)))
-    found = {split: {name: collect_results(rows, name) for name in engine.manifest.variants} for split, rows in graded.items()}
+        graded[split] = map_in_threads(
+            partial(grade_example, engine, part), range(len(part.labels))
+        )
+
+    found = {
+        split: {name: collect_results(rows, name) for name in engine.manifest.variants}
+        for split, rows in graded.items()
+    }
     labelled = {
         split: replace(examples[split], labels=stack_summaries([row.summary for row in rows]))
         for split, rows in graded.items()
         if not examples[split].has_labels
     }
-    save_examples(directory, examples | labelled, {split: found.get(split, {}) for split in examples})
+    save_examples(
+        directory, examples | labelled, {split: found.get(split, {}) for split in examples}
+    )
     progress("timing", 0.8)
     manifest = _add_measurements(engine, examples, found, with_thresholds=not has_fitted_exits)
     if graded and manifest.origins and manifest.prediction_type == CLASS:
@@ -71,16 +100,28 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress, 
         manifest = replace(manifest, warnings=(*manifest.warnings, *doubts))
     if not graded or manifest.evidence is None:
         return manifest
+
     progress("testing codecs", 0.85)
     has_thresholds = manifest.variants[manifest.full_variant].exit_thresholds
-    unseen = graded["test"] if has_thresholds or has_fitted_exits else graded["test"] + graded["validation"]
+    unseen = (
+        graded["test"]
+        if has_thresholds or has_fitted_exits
+        else graded["test"] + graded["validation"]
+    )
     return replace(manifest, evidence=collect_evidence(engine, manifest, unseen))
 
 
 def _add_measurements(
-    engine: Engine, examples: dict[str, Examples], found: dict[str, dict[str, ExitResults]], *, with_thresholds: bool
+    engine: Engine,
+    examples: dict[str, Examples],
+    found: dict[str, dict[str, ExitResults]],
+    *,
+    with_thresholds: bool,
 ) -> Manifest:
-    """The engine's manifest with times, accuracies, checks and exit thresholds.  `found`: the results by split and variant."""
+    """The engine's manifest with times, accuracies, checks and exit thresholds.
+
+    `found`: the results by split and variant.
+    """
     references = _measure_reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.prediction_type == CLASS and SPLITS[0] in found
     variants = {}
@@ -90,33 +131,53 @@ def _add_measurements(
             parameters=_find_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
             head_reference_s=references[name][1],
-            accuracy={split: tuple(each[name].correct.mean(axis=1).tolist()) for split, each in found.items()},
+            accuracy={
+                split: tuple(each[name].correct.mean(axis=1).tolist())
+                for split, each in found.items()
+            },
         )
         if has_entropies:
-            measured = replace(measured, checks=_select_checks(engine.manifest, name, found[SPLITS[0]][name]))
+            measured = replace(
+                measured, checks=_select_checks(engine.manifest, name, found[SPLITS[0]][name])
+            )
         if has_entropies and with_thresholds:
             measured = _calibrate_exits(measured, engine.manifest.exit_ends, found[SPLITS[0]][name])
         variants[name] = measured
+
     images = _time_decoding(engine.manifest, examples[SPLITS[0]])
     return replace(engine.manifest, variants=variants, images=images)
 
 
-def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
-    """Variant -> (seconds of each stage, seconds of each head), by which emulated tiers are slowed down: medians of several rounds.
+def _measure_reference_times(
+    engine: Engine, given: Sequence[np.ndarray]
+) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
+    """Variant -> (seconds of each stage, seconds of each head), by which emulated tiers are slowed
+    down: medians of several rounds.
 
-    Each round runs all segments, so that other load on the host affects all of them equally.  Within a round the fastest of several runs
-    counts, which other processes disturbed least.
+    Each round runs all segments, so that other load on the host affects all of them equally. Within
+    a round the fastest of several runs counts, which other processes disturbed least.
     """
     manifest = engine.manifest
-    segments: list[tuple[str, int, int, int | None]] = []  # (variant, start, stop, exit): each stage alone, and each head alone
+    # (variant, start, stop, exit): each stage alone, and each head alone.
+    segments: list[tuple[str, int, int, int | None]] = []
     for variant in manifest.variants:
         segments += [(variant, stage, stage + 1, None) for stage in range(manifest.num_stages)]
         segments += [(variant, end, end, exit) for exit, end in enumerate(manifest.exit_ends)]
-    inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}  # [variant][cut] -> tensors
+
+    # [variant][cut] -> tensors.
+    inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}
     rounds = list[list[float]]()
     start_s = time.perf_counter()
-    while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S * len(inputs)):
-        rounds.append([_time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
+    while len(rounds) < MIN_ROUNDS or (
+        len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S * len(inputs)
+    ):
+        rounds.append(
+            [
+                _time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]]))
+                for segment in segments
+            ]
+        )
+
     seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))
     return {
         variant: (
@@ -132,25 +193,37 @@ def _time_fastest_s(work: Callable[[], object]) -> float:
     return min(timeit.repeat(work, number=1, repeat=NUM_REPEATS)[1:])
 
 
-def _find_parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray]) -> dict[str, tuple[int | float, ...]]:
-    """The values of sizes and settings at the cuts of a user's network, for `VariantInfo.parameters`.
+def _find_parameters(
+    engine: Engine, variant: str, inputs: Sequence[np.ndarray]
+) -> dict[str, tuple[int | float, ...]]:
+    """The values of sizes and settings at the cuts of a user's network, for
+    `VariantInfo.parameters`.
 
-    These are small tensors that have no batch axis, or that hold integers.  Texts are recorded as empty.
+    These are small tensors that have no batch axis, or that hold integers. Texts are recorded as
+    empty.
     """
     manifest = engine.manifest
     found: dict[str, tuple[int | float, ...]] = {}
-    for cut, tensors in enumerate(engine.run_to_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()):
+    for cut, tensors in enumerate(
+        engine.run_to_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()
+    ):
         for index, tensor in enumerate(tensors):
             is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
             if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
                 found[f"0/{index}"] = (0,)
-            elif is_setting and 0 < tensor.size <= MAX_PARAMETERS and tensor.dtype != bool and np.isfinite(tensor).all():
+            elif (
+                is_setting
+                and 0 < tensor.size <= MAX_PARAMETERS
+                and tensor.dtype != bool
+                and np.isfinite(tensor).all()
+            ):
                 found[f"{cut}/{index}"] = tuple(tensor.reshape(-1).tolist())
     return found
 
 
 def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
-    """The manifest's image input with the time to decode a file: a line through the shortest times of some files.
+    """The manifest's image input with the time to decode a file: a line through the shortest times
+    of some files.
 
     Without files among the examples, it is measured on the same images as JPEG files.
     """
@@ -160,7 +233,11 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
     if isinstance(examples.images, ImageFiles):
         files = [examples.get_sent_inputs(index)[0] for index in chosen]
     else:
-        files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
+        files = [
+            np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8)
+            for index in chosen
+        ]
+
     seconds = np.array([_time_fastest_s(partial(manifest.decode, file)) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
     fixed_s, per_byte_s = fit_decoding_time(sizes, seconds)
@@ -168,10 +245,12 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
 
 
 def fit_decoding_time(sizes_bytes: np.ndarray, times_s: np.ndarray) -> tuple[float, float]:
-    """The fixed time and the time per byte of decoding, from the sizes [N] and times [N] of some files.
+    """The fixed time and the time per byte of decoding, from the sizes [N] and times [N] of some
+    files.
 
-    The slope is the median over all pairs of files, so a few disturbed timings do not change it.  If the files are almost equally
-    large, the slope is mostly noise.  It is therefore limited to that of a line through the origin, which still fits these files.
+    The slope is the median over all pairs of files, so a few disturbed timings do not change it. If
+    the files are almost equally large, the slope is mostly noise. It is therefore limited to that
+    of a line through the origin, which still fits these files.
     Source: Sen, "Estimates of the regression coefficient based on Kendall's tau", JASA 1968.
     """
     more_bytes = np.subtract.outer(sizes_bytes, sizes_bytes)
@@ -184,21 +263,38 @@ def fit_decoding_time(sizes_bytes: np.ndarray, times_s: np.ndarray) -> tuple[flo
     return fixed_s, per_byte_s
 
 
-def _select_checks(manifest: Manifest, variant: str, results: ExitResults) -> tuple[tuple[float, ...], ...]:
+def _select_checks(
+    manifest: Manifest, variant: str, results: ExitResults
+) -> tuple[tuple[float, ...], ...]:
     """The checks of each exit that can begin a cascade. The exact one cannot."""
     if results.checks is None:
         return ()
     last = len(manifest.exit_ends) - 1
     exits = range(last if variant == manifest.full_variant else last + 1)
-    return tuple(thin_checks(checks) if exit in exits else () for exit, checks in enumerate(results.checks)) if exits else ()
+    return (
+        tuple(
+            thin_checks(checks) if exit in exits else ()
+            for exit, checks in enumerate(results.checks)
+        )
+        if exits
+        else ()
+    )
 
 
-def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:
-    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither."""
+def _calibrate_exits(
+    info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults
+) -> VariantInfo:
+    """Add the thresholds of early exits, and the share of the validation examples that leave at
+    each.
+
+    One exit needs neither.
+    """
     if len(exit_ends) < 2:
         return info
     costs = info.compute_exit_costs_s(exit_ends)
-    thresholds = calibrate_thresholds(results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS)
+    thresholds = calibrate_thresholds(
+        results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS
+    )
     taken = take_exits(results.entropies, thresholds)
     shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
     return replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))

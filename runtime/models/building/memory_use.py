@@ -2,8 +2,9 @@
 
     python -m drlctl.runtime.models.building.memory_use DIRECTORY VARIANT        prints the bytes
 
-The process loads every segment of the variant, as an edge node does, and prints the growth of its resident set.  This includes the data
-that ONNX Runtime allocates once per process, but not the code of libraries.
+The process loads every segment of the variant, as an edge node does, and prints the growth of its
+resident set. This includes the data that ONNX Runtime allocates once per process, but not the code
+of libraries.
 """
 
 from __future__ import annotations
@@ -25,29 +26,46 @@ LONGEST_LOAD_S = 300.0
 
 
 def measure_loaded_bytes(directory: Path, variant: str) -> int:
-    """Growth of a process's resident set when it loads all segments of a variant, as the median of NUM_LOADS processes.
+    """Growth of a process's resident set when it loads all segments of a variant, as the median of
+    NUM_LOADS processes.
 
-    Raises UnknownModel if the model or variant does not exist, and SystemFailure if a process fails or takes too long.
+    Raises UnknownModel if the model or variant does not exist, and SystemFailure if a process fails
+    or takes too long.
     """
     manifest = load_manifest(directory)
     if variant not in manifest.variants:
-        raise UnknownModel(describe_unknown_name(f"variant of {manifest.model}", variant, sorted(manifest.variants)))
-    return int(statistics.median(_load_in_new_process(directory, variant) for _ in range(NUM_LOADS)))
+        raise UnknownModel(
+            describe_unknown_name(
+                f"variant of {manifest.model}", variant, sorted(manifest.variants)
+            )
+        )
+    return int(
+        statistics.median(_load_in_new_process(directory, variant) for _ in range(NUM_LOADS))
+    )
 
 
 def _load_in_new_process(directory: Path, variant: str) -> int:
     argv = [sys.executable, "-P", "-m", __name__, str(directory), variant]
     try:
-        done = subprocess.run(argv, capture_output=True, text=True, check=True, timeout=LONGEST_LOAD_S)
+        done = subprocess.run(
+            argv, capture_output=True, text=True, check=True, timeout=LONGEST_LOAD_S
+        )
         return int(done.stdout)
     except subprocess.CalledProcessError as exc:
-        raise SystemFailure(f"the process that loads {variant} of {directory} failed: {exc.stderr.strip()[-300:]}") from exc
+        raise SystemFailure(
+            f"the process that loads {variant} of {directory} failed: {exc.stderr.strip()[-300:]}"
+        ) from exc
     except (subprocess.TimeoutExpired, ValueError) as exc:
-        raise SystemFailure(f"the process that loads {variant} of {directory} returned no number: {exc}") from exc
+        raise SystemFailure(
+            f"the process that loads {variant} of {directory} returned no number: {exc}"
+        ) from exc
 
 
 def measure_growth_bytes(directory: Path, variant: str) -> int:
-    """Load a variant in this process, and return the growth of the resident set.  Raises UnknownModel."""
+    """Load a variant in this process, and return the growth of the resident set.
+
+    Raises UnknownModel.
+    """
     engine = Engine(directory)
     process = psutil.Process()
     gc.collect()

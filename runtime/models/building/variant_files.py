@@ -1,8 +1,10 @@
 """Writes the ONNX files of one variant of a model, such as fp32 or int8, into the model's folder.
 
-The graph is cut into stages.  A segment is the stages [start, stop), perhaps with the head that computes an exit's prediction.  A node may have
-to run any segment, so `write_segments` writes a file for each, and one shared file with the large weights.  `write_whole` is for a graph
-that cannot be cut.  Both return the variant's entry for the manifest, with times of 0 that measure.py replaces later.
+The graph is cut into stages. A segment is the stages [start, stop), perhaps with the head that
+computes an exit's prediction. A node may have to run any segment, so `write_segments` writes a file
+for each, and one shared file with the large weights. `write_whole` is for a graph that cannot be
+cut. Both return the variant's entry for the manifest, with times of 0 that measure.py replaces
+later.
 """
 
 from __future__ import annotations
@@ -18,7 +20,13 @@ import onnx
 from onnx import helper
 from safetensors.numpy import save as save_tensors
 
-from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, SegmentFile, VariantInfo, name_segment, store
+from drlctl.runtime.artifacts.manifest import (
+    WEIGHTS_NAME,
+    SegmentFile,
+    VariantInfo,
+    name_segment,
+    store,
+)
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.batch_axis import enable_batches
 from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph, list_all_segments
@@ -36,27 +44,46 @@ class WrittenVariant(NamedTuple):
     """Why the whole network cannot compute several requests at once; empty if it can."""
 
 
-def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str, base: VariantInfo | None = None) -> WrittenVariant:
-    """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request.
+def write_segments(
+    graph: StagedGraph, inputs: Specs, directory: Path, name: str, base: VariantInfo | None = None
+) -> WrittenVariant:
+    """Write all segments of a variant, in place of earlier files.
 
-    `base`: the same graph at another resolution.  Its weights file is shared, and its trials of batches are not repeated.
+    `inputs`: the tensors of a typical request.
+
+    `base`: the same graph at another resolution. Its weights file is shared, and its trials of
+    batches are not repeated.
     """
     shutil.rmtree(directory / name, ignore_errors=True)
     thin, arrays = detach_weights(graph)  # `thin` only refers to its large weights
     segments: dict[str, SegmentFile] = {}
     reasons = {}
-    for start, stop, exit in sorted(thin.list_segments(), key=lambda segment: segment[1] - segment[0]):
+    for start, stop, exit in sorted(
+        thin.list_segments(), key=lambda segment: segment[1] - segment[0]
+    ):
         key = name_segment(start, stop, exit)
-        parts = [name_segment(stage, stage + 1) for stage in range(start, stop)] + [name_segment(stop, stop, exit)] * (exit is not None)
+        parts = [name_segment(stage, stage + 1) for stage in range(start, stop)] + [
+            name_segment(stop, stop, exit)
+        ] * (exit is not None)
         tried = base.segments if base else segments
         is_tried = all(part in tried and tried[part].any_batch for part in parts)
         segment, reasons[key] = enable_batches(
-            thin.extract(start, stop, exit), thin.get_specs(start), thin.ranks, arrays, is_tried=is_tried
+            thin.extract(start, stop, exit),
+            thin.get_specs(start),
+            thin.ranks,
+            arrays,
+            is_tried=is_tried,
         )
-        segments[key] = _write_graph(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
+        segments[key] = _write_graph(
+            segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key]
+        )
+
     weights = base.weights if base else None
-    if arrays and not (base and arrays.keys() <= {name for file in base.segments.values() for name in file.weights}):
+    if arrays and not (
+        base and arrays.keys() <= {name for file in base.segments.values() for name in file.weights}
+    ):
         weights = store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays))
+
     info = VariantInfo(
         cuts=(inputs, *(graph.get_specs(cut) for cut in range(1, graph.num_stages + 1))),
         varying=thin.is_varying,
@@ -68,7 +95,9 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
         accuracy={},
         size_bytes=graph.size_bytes,
     )
-    return WrittenVariant(info, graph.exit_ends, reasons[name_segment(0, graph.num_stages, len(graph.exit_ends) - 1)])
+    return WrittenVariant(
+        info, graph.exit_ends, reasons[name_segment(0, graph.num_stages, len(graph.exit_ends) - 1)]
+    )
 
 
 def write_whole(
@@ -81,9 +110,12 @@ def write_whole(
     *,
     may_batch: bool = False,
 ) -> WrittenVariant:
-    """Write an uncut model as the first stage.  `inputs`, `outputs`: the tensors of a typical request.
+    """Write an uncut model as the first stage.
 
-    Further stages and all heads pass its outputs on.  So it fits the stages of any model, and only cut 0 carries the input.
+    `inputs`, `outputs`: the tensors of a typical request.
+
+    Further stages and all heads pass its outputs on. So it fits the stages of any model, and only
+    cut 0 carries the input.
     `may_batch`: whether to allow batches if they pass the checks of batch_axis.py.
     """
     shutil.rmtree(directory / name, ignore_errors=True)
@@ -91,14 +123,19 @@ def write_whole(
     if may_batch:
         try:
             model, unbatched = enable_batches(model, inputs, ranks={})
-        except Exception as exc:  # noqa: BLE001  # onnx may fail in any way on a graph that cannot be cut
+        # onnx may fail in any way on a graph that cannot be cut.
+        except Exception as exc:  # noqa: BLE001
             unbatched = f"its graph cannot be checked: {exc}"
+
     whole = _write_graph(model, directory, f"{name}/whole.onnx", any_batch=not unbatched)
     head = _write_graph(_make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(
         cuts=(inputs, *[outputs] * exit_ends[-1]),
         varying=True,
-        segments={name_segment(start, stop, exit): head if start else whole for start, stop, exit in list_all_segments(exit_ends)},
+        segments={
+            name_segment(start, stop, exit): head if start else whole
+            for start, stop, exit in list_all_segments(exit_ends)
+        },
         outputs=(outputs,) * len(exit_ends),
         stage_reference_s=(0.0,) * exit_ends[-1],
         head_reference_s=(0.0,) * len(exit_ends),
@@ -108,17 +145,29 @@ def write_whole(
     return WrittenVariant(info, exit_ends, unbatched)
 
 
-def _write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
+def _write_graph(
+    segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool
+) -> SegmentFile:
     """Write the file of a segment."""
     stored = store(directory, path, segment.SerializeToString(deterministic=True))
-    return SegmentFile(**msgspec.structs.asdict(stored), weights=list_detached_names(segment), any_batch=any_batch)
+    return SegmentFile(
+        **msgspec.structs.asdict(stored), weights=list_detached_names(segment), any_batch=any_batch
+    )
 
 
 def _make_passthrough(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
     """A model that returns its inputs, which have these types and any shapes."""
     types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
-    inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))
-    nodes = [helper.make_node("Identity", [one.name], [other.name]) for one, other in zip(inputs, outputs, strict=True)]
+    inputs, outputs = (
+        [helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)]
+        for side in ("in", "out")
+    )
+    nodes = [
+        helper.make_node("Identity", [one.name], [other.name])
+        for one, other in zip(inputs, outputs, strict=True)
+    ]
     return helper.make_model(
-        helper.make_graph(nodes, "head", inputs, outputs), opset_imports=[helper.make_opsetid("", 13)], ir_version=IR_VERSION
+        helper.make_graph(nodes, "head", inputs, outputs),
+        opset_imports=[helper.make_opsetid("", 13)],
+        ir_version=IR_VERSION,
     )

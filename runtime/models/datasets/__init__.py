@@ -12,28 +12,40 @@ from drlctl.runtime.models.datasets.dataset import Dataset
 
 
 def load_dataset(source: str | Path, seed: int = 0) -> Dataset:
-    """Load a built-in data set by name, or one from a directory, with all three splits.  The same files and seed give the same ones.
+    """Load a built-in data set by name, or one from a directory, with all three splits.
 
-    Raises InvalidDataset if the directory does not exist, has no data set, or has invalid files; MissingExtra.
+    The same files and seed give the same ones.
+
+    Raises InvalidDataset if the directory does not exist, has no data set, or has invalid files;
+    MissingExtra.
     """
     if str(source) in BUILT_IN:
         with needs_extra("train", f"the data set {source}"):
             return load_built_in(str(source), seed)
+
     path = Path(source)
     check_exists(path)
     if path.is_file():
-        raise InvalidDataset(f"{path} is a file, but a network is trained on a folder of labelled images; give the folder")
+        raise InvalidDataset(
+            f"{path} is a file, but a network is trained on a folder of labelled images; give the"
+            " folder"
+        )
+
     check_labelled(path)
     found = folder.load(path)
     with needs_extra("train", f"dividing {path}"):
-        from drlctl.runtime.models.datasets.splitting import complete_splits  # imports scikit-learn, which takes seconds
+        # Imports scikit-learn, which takes seconds.
+        from drlctl.runtime.models.datasets.splitting import complete_splits
     return Dataset(classes=found.classes, splits=complete_splits(found.splits, seed))
 
 
 def check_exists(path: Path) -> None:
     """Raise InvalidDataset if there is neither a file nor a folder."""
     if not path.exists():
-        raise InvalidDataset(f"no data set {str(path)!r}; use {', '.join(BUILT_IN)} or the path of a directory or file that exists")
+        raise InvalidDataset(
+            f"no data set {str(path)!r}; use {', '.join(BUILT_IN)} or the path of a directory or"
+            " file that exists"
+        )
 
 
 def check_labelled(path: Path) -> None:

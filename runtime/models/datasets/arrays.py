@@ -1,6 +1,8 @@
-"""Reader for examples that are arrays: token ids with a mask, sound, sensor windows, feature vectors.
+"""Reader for examples that are arrays: token ids with a mask, sound, sensor windows, feature
+vectors.
 
-They are in a file of `numpy.savez`, with one array [N, ...] for each input of the network, and two optional ones:
+They are in a file of `numpy.savez`, with one array [N, ...] for each input of the network, and two
+optional ones:
 
     labels    whole numbers [N], indices of the network's outputs
     classes   names of the outputs
@@ -29,7 +31,7 @@ LABELS = "labels"
 CLASSES = "classes"
 SUFFIXES = frozenset({".npy", ".npz"})
 MAX_BYTES = 2**31
-"""Largest size of all arrays in a file.  It also protects against damaged and malicious files."""
+"""Largest size of all arrays in a file. It also protects against damaged and malicious files."""
 
 
 class Arrays(NamedTuple):
@@ -47,47 +49,89 @@ def is_array_file(source: str | Path) -> bool:
 
 
 def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
-    """Read a file of `numpy.savez` or `numpy.save`, without pickle.  `names`: those of the network's inputs, which may be `labels` too.
+    """Read a file of `numpy.savez` or `numpy.save`, without pickle.
+
+    `names`: those of the network's inputs, which may be `labels` too.
 
     Raises InvalidDataset if it cannot be read or is not as described.
     """
     inputs = _read(path)
-    extras = {name: inputs.pop(name) for name in (LABELS, CLASSES) if name in inputs and name not in names}
+    extras = {
+        name: inputs.pop(name) for name in (LABELS, CLASSES) if name in inputs and name not in names
+    }
     labels = extras.get(LABELS)
     classes = extras.get(CLASSES, np.empty(0, dtype=str))
     if not inputs:
-        raise InvalidDataset(f"{path} must have an array [N, ...] for each input of the network, got none")
-    if labels is not None and (labels.ndim != 1 or labels.dtype.kind not in "iu" or labels.min(initial=0) < 0):
-        raise InvalidDataset(f"`labels` in {path} must be whole numbers from 0, one for each example, got {_describe({LABELS: labels})}")
+        raise InvalidDataset(
+            f"{path} must have an array [N, ...] for each input of the network, got none"
+        )
+    if labels is not None and (
+        labels.ndim != 1 or labels.dtype.kind not in "iu" or labels.min(initial=0) < 0
+    ):
+        raise InvalidDataset(
+            f"`labels` in {path} must be whole numbers from 0, one for each example, got"
+            f" {_describe({LABELS: labels})}"
+        )
     if classes.dtype.kind != "U" or classes.ndim != 1:
-        raise InvalidDataset(f"`classes` in {path} must be names, numpy.array([...], dtype=str), got {_describe({CLASSES: classes})}")
-    return Arrays(inputs, None if labels is None else labels.astype(np.int64), tuple(classes.tolist()))
+        raise InvalidDataset(
+            f"`classes` in {path} must be names, numpy.array([...], dtype=str), got"
+            f" {_describe({CLASSES: classes})}"
+        )
+
+    return Arrays(
+        inputs, None if labels is None else labels.astype(np.int64), tuple(classes.tolist())
+    )
 
 
 def order_inputs(inputs: Mapping[str, T], names: Sequence[str], source: object) -> list[T]:
-    """The arrays, or their specifications, for the inputs `names` of a network.  A single array fits a single input, whatever its name is.
+    """The arrays, or their specifications, for the inputs `names` of a network.
+
+    A single array fits a single input, whatever its name is.
 
     `source`: for the message of InvalidDataset, which is raised if names are missing or unknown.
     """
     if len(inputs) == len(names) == 1:
         return list(inputs.values())
     if set(inputs) != set(names):
-        raise InvalidDataset(f"{source} must have the network's inputs {', '.join(names)}; got {', '.join(inputs)}")
+        raise InvalidDataset(
+            f"{source} must have the network's inputs {', '.join(names)}; got {', '.join(inputs)}"
+        )
     return [inputs[name] for name in names]
 
 
-def split_by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
-    """For each input, its tensors of all N examples as messages carry them: [N, ...].  `source`: for the message of InvalidDataset."""
+def split_by_example(
+    found: Arrays, types: Sequence[TensorType], source: object
+) -> list[np.ndarray]:
+    """For each input, its tensors of all N examples as messages carry them: [N, ...].
+
+    `source`: for the message of InvalidDataset.
+    """
     arrays = order_inputs(found.inputs, [own.name for own in types], source)
-    # The network's only input is a row of numbers of any length, and the file has one such row without labels.
-    if [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)] and arrays[0].ndim == 1 and found.labels is None:
+    # The network's only input is a row of numbers of any length, and the file has one such row
+    # without labels.
+    if (
+        [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)]
+        and arrays[0].ndim == 1
+        and found.labels is None
+    ):
         arrays = [arrays[0][None]]  # one series of numbers, and not many of length 1
-    columns = [to_message(_shape_examples(array, own, source)) for array, own in zip(arrays, types, strict=True)]
+
+    columns = [
+        to_message(_shape_examples(array, own, source))
+        for array, own in zip(arrays, types, strict=True)
+    ]
+
     # A column with a single tensor holds for all examples, and is repeated below.
-    counts = {len(column) for column in columns if len(column) != 1} | ({len(found.labels)} if found.labels is not None else set())
+    counts = {len(column) for column in columns if len(column) != 1} | (
+        {len(found.labels)} if found.labels is not None else set()
+    )
     if len(counts) > 1 or 0 in counts:
         every = found.inputs | ({LABELS: found.labels} if found.labels is not None else {})
-        raise InvalidDataset(f"all arrays of {source} must have the same number of examples in their first axis, got {_describe(every)}")
+        raise InvalidDataset(
+            f"all arrays of {source} must have the same number of examples in their first axis, got"
+            f" {_describe(every)}"
+        )
+
     count = max(counts, default=1)
     return [column if len(column) == count else column.repeat(count, axis=0) for column in columns]
 
@@ -102,19 +146,25 @@ def has_dtype(array: np.ndarray, own: TensorType) -> bool:
 def _shape_examples(array: np.ndarray, own: TensorType, source: object) -> np.ndarray:
     """Reshape an array to [N, ...], with one tensor of the input for each example.
 
-    The array's rows may be such tensors, with or without their batch axis.  Or the whole array may be one such tensor.
+    The array's rows may be such tensors, with or without their batch axis. Or the whole array may
+    be one such tensor.
     """
     if not has_dtype(array, own):
         dtype = "str" if own.dtype == TEXT else own.dtype
-        raise InvalidDataset(f"the input {own.name!r} must be {dtype}, and {source} has {array.dtype}; save it as array.astype({dtype!r})")
+        raise InvalidDataset(
+            f"the input {own.name!r} must be {dtype}, and {source} has {array.dtype}; save it as"
+            f" array.astype({dtype!r})"
+        )
     if array.ndim and own.allows((1, *array.shape[1:])):
         return array[:, None]
     if array.ndim and own.allows(array.shape[1:]):
         return array
     if own.allows(array.shape):
         return array[None]
+
     raise InvalidDataset(
-        f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first axis counts the examples"
+        f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first"
+        " axis counts the examples"
     )
 
 
@@ -129,7 +179,10 @@ def _read(path: Path) -> dict[str, np.ndarray]:
         with path.open("rb") as file, NpzFile(file, allow_pickle=False) as arrays:
             return {name: arrays[name] for name in arrays}
     except (OSError, ValueError, EOFError, MemoryError, zipfile.BadZipFile, zlib.error) as exc:
-        raise InvalidDataset(f"cannot read arrays from {path}: {exc}; write them with numpy.savez(FILE, name=array, ...)") from exc
+        raise InvalidDataset(
+            f"cannot read arrays from {path}: {exc}; write them with numpy.savez(FILE, name=array,"
+            " ...)"
+        ) from exc
 
 
 def _check_size(num_bytes: int) -> None:

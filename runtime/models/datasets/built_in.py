@@ -30,17 +30,25 @@ log = logging.getLogger(__name__)
 
 
 def load_built_in(name: str, seed: int) -> Dataset:
-    """A data set in BUILT_IN.  The same seed gives the same splits.  Logs a warning if the cache cannot be written."""
+    """A data set in BUILT_IN.
+
+    The same seed gives the same splits. Logs a warning if the cache cannot be written.
+    """
     path = _locate_cache(name, seed)
     cached = _read(path)
     if cached is not None:
         return cached
+
     module = importlib.import_module(f"drlctl.runtime.models.datasets.{name}")
     dataset = Dataset(classes=module.CLASSES, splits=module.load_splits(seed))
     try:
         write_atomically(path, _pack(dataset))
     except OSError as exc:
-        log.warning("cannot write %s: %s; loading the data set will take seconds each time", path, exc.strerror)
+        log.warning(
+            "cannot write %s: %s; loading the data set will take seconds each time",
+            path,
+            exc.strerror,
+        )
     return dataset
 
 
@@ -56,16 +64,23 @@ def _locate_cache(name: str, seed: int) -> Path:
 
 def _pack(dataset: Dataset) -> bytes:
     file = io.BytesIO()
-    arrays = {f"{kind}_{part}": getattr(dataset.splits[part], kind) for part in PARTS for kind in ("images", "labels")}
+    arrays = {
+        f"{kind}_{part}": getattr(dataset.splits[part], kind)
+        for part in PARTS
+        for kind in ("images", "labels")
+    }
     np.savez(file, allow_pickle=False, classes=np.array(dataset.classes), **arrays)
     return file.getvalue()
 
 
 def _read(path: Path) -> Dataset | None:
-    """Read a cache file.  Returns None if it does not exist or is damaged."""
+    """Read a cache file. Returns None if it does not exist or is damaged."""
     try:
         with path.open("rb") as file, NpzFile(file, allow_pickle=False) as arrays:
-            splits = {part: Examples(images=arrays[f"images_{part}"], labels=arrays[f"labels_{part}"]) for part in PARTS}
+            splits = {
+                part: Examples(images=arrays[f"images_{part}"], labels=arrays[f"labels_{part}"])
+                for part in PARTS
+            }
             return Dataset(classes=tuple(arrays["classes"].tolist()), splits=splits)
     except FileNotFoundError:
         return None

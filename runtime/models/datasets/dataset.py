@@ -11,7 +11,10 @@ PARTS = ("train", "validation", "test")
 
 
 class Dataset(msgspec.Struct, frozen=True, kw_only=True):
-    """Classes, and disjoint examples of each split.  Raises InvalidDataset if they are not consistent."""
+    """Classes, and disjoint examples of each split.
+
+    Raises InvalidDataset if they are not consistent.
+    """
 
     classes: tuple[str, ...]
     """Names in the order of the labels."""
@@ -28,10 +31,21 @@ def _check(name: str, part: Examples, shape: tuple[int, ...], num_classes: int) 
     images = part.array
     labels = part.labels
     if images.size == 0:
-        raise InvalidDataset(f"part {name!r} must have images that are not empty, got {list(images.shape)}")
+        raise InvalidDataset(
+            f"part {name!r} must have images that are not empty, got {list(images.shape)}"
+        )
     if images.shape[1:] != shape:
-        raise InvalidDataset(f"part {name!r} must have images {list(shape)} like 'train', got {list(images.shape[1:])}")
+        raise InvalidDataset(
+            f"part {name!r} must have images {list(shape)} like 'train', got"
+            f" {list(images.shape[1:])}"
+        )
     if labels.shape != (len(images),):
-        raise InvalidDataset(f"part {name!r} must have one label for each image, got {len(images)} images and {len(labels)} labels")
+        raise InvalidDataset(
+            f"part {name!r} must have one label for each image, got {len(images)} images and"
+            f" {len(labels)} labels"
+        )
     if not 0 <= labels.min() <= labels.max() < num_classes:
-        raise InvalidDataset(f"part {name!r} has labels {labels.min()}..{labels.max()}; {num_classes} classes allow 0..{num_classes - 1}")
+        raise InvalidDataset(
+            f"part {name!r} has labels {labels.min()}..{labels.max()}; {num_classes} classes allow"
+            f" 0..{num_classes - 1}"
+        )

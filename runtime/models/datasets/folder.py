@@ -3,9 +3,9 @@
     flowers/rose/1.png  flowers/tulip/7.jpg ...            without splits
     flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits; `validation` and `test` are optional; see `PART_NAMES`
 
-Classes may be nested.  Each folder that contains images is one, named by its path, such as `garden/rose`.  The splits may also lie in
-a subfolder, as in the repositories of some data sets.
-All images must have the same size.  They are read as greyscale if none has colour, else as RGB.
+Classes may be nested. Each folder that contains images is one, named by its path, such as
+`garden/rose`. The splits may also lie in a subfolder, as in the repositories of some data sets. All
+images must have the same size. They are read as greyscale if none has colour, else as RGB.
 """
 
 from __future__ import annotations
@@ -44,29 +44,57 @@ def matches(path: Path) -> bool:
 
 
 def load(path: Path) -> Dataset:
-    """Read all splits.  Classes are the sorted names of the subfolders for training.  Raises InvalidDataset."""
+    """Read all splits.
+
+    Classes are the sorted names of the subfolders for training. Raises InvalidDataset.
+    """
     classes, listed = list_images(path)
-    mode: Mode = "L" if are_grey([file for images in listed.values() for file, _ in images]) else "RGB"
-    return Dataset(classes=classes, splits={part: _read(images, mode) for part, images in listed.items()})
+    mode: Mode = (
+        "L" if are_grey([file for images in listed.values() for file, _ in images]) else "RGB"
+    )
+    return Dataset(
+        classes=classes, splits={part: _read(images, mode) for part, images in listed.items()}
+    )
 
 
-def list_images(path: Path, find: Finder = find_images) -> tuple[tuple[str, ...], dict[str, Images]]:
-    """Classes, and the images of each split, which are not read.  Errors as for `load`.  `find`: lists the files in a folder."""
+def list_images(
+    path: Path, find: Finder = find_images
+) -> tuple[tuple[str, ...], dict[str, Images]]:
+    """Classes, and the images of each split, which are not read.
+
+    Errors as for `load`. `find`: lists the files in a folder.
+    """
     parts = list_files(path, find)
     classes = _list_class_names(parts["train"])
     if len(classes) < 2:
-        raise InvalidDataset(f"{path} must have files to train on in at least 2 subfolders, one for each class; got {len(classes)}")
+        raise InvalidDataset(
+            f"{path} must have files to train on in at least 2 subfolders, one for each class; got"
+            f" {len(classes)}"
+        )
+
     for part, files in parts.items():
         if not files:
-            raise InvalidDataset(f"the part {part!r} of {path} has no files in subfolders; add some or remove it")
+            raise InvalidDataset(
+                f"the part {part!r} of {path} has no files in subfolders; add some or remove it"
+            )
         if unknown := sorted(set(files.values()) - set(classes)):
-            raise InvalidDataset(f"the part {part!r} of {path} has classes {', '.join(unknown)} without files for training")
+            raise InvalidDataset(
+                f"the part {part!r} of {path} has classes {', '.join(unknown)} without files for"
+                " training"
+            )
+
     labels = {name: label for label, name in enumerate(classes)}
-    return classes, {part: [(file, labels[name]) for file, name in files.items()] for part, files in parts.items()}
+    return classes, {
+        part: [(file, labels[name]) for file, name in files.items()]
+        for part, files in parts.items()
+    }
 
 
 def list_files(path: Path, find: Finder = find_images) -> dict[str, dict[Path, str]]:
-    """Split -> file -> name of its class.  The split "train" is always there.  `find`: lists the files in a folder."""
+    """Split -> file -> name of its class.
+
+    The split "train" is always there. `find`: lists the files in a folder.
+    """
     parts: dict[str, dict[Path, str]] = {}
     for folder, part in _find_parts(path).items():
         files = parts.setdefault(part, {})
@@ -76,24 +104,37 @@ def list_files(path: Path, find: Finder = find_images) -> dict[str, dict[Path, s
 
 
 def describe_unused(path: Path, find: Finder) -> list[str]:
-    """A line for each reason for which `list_files` leaves files or folders out.  Empty if it finds no example at all.
+    """A line for each reason for which `list_files` leaves files or folders out.
+
+    Empty if it finds no example at all.
 
     The lines name folders and suffixes, but no files, because they leave the owner's device.
     """
     used = {file for files in list_files(path, find).values() for file in files}
     searched = {folder for file in used for folder in file.parents if folder.is_relative_to(path)}
     counts: dict[str, Counter[str]] = defaultdict(Counter)
-    for entry in sorted({entry for folder in searched for entry in folder.iterdir()} - used - searched):
+    for entry in sorted(
+        {entry for folder in searched for entry in folder.iterdir()} - used - searched
+    ):
         if entry.is_dir():
-            reason = "folders that are hidden, have no examples in a class, or are not called train, val, valid, validation or test"
+            reason = (
+                "folders that are hidden, have no examples in a class, or are not called train,"
+                " val, valid, validation or test"
+            )
             counts[reason][str(entry.relative_to(path))] = sum(map(Path.is_file, entry.rglob("*")))
         else:
-            counts["files that are hidden, of another format, or not in the folder of a class"][f"*{entry.suffix}"] += 1
-    return [f"{names.total()} file(s), as it skips {reason}: {', '.join(names):.1000}" for reason, names in counts.items()]
+            counts["files that are hidden, of another format, or not in the folder of a class"][
+                f"*{entry.suffix}"
+            ] += 1
+
+    return [
+        f"{names.total()} file(s), as it skips {reason}: {', '.join(names):.1000}"
+        for reason, names in counts.items()
+    ]
 
 
 def _find_parts(path: Path) -> dict[Path, str]:
-    """Folder -> its split.  If only one subfolder has several splits, they are taken from there."""
+    """Folder -> its split. If only one subfolder has several splits, they are taken from there."""
     if parts := _match_parts(path):
         return parts
     inner = [parts for parts in map(_match_parts, list_visible(path)) if len(parts) > 1]
@@ -103,8 +144,16 @@ def _find_parts(path: Path) -> dict[Path, str]:
 
 
 def _match_parts(path: Path) -> dict[Path, str]:
-    """The subfolders that are splits, if one is for training.  A folder `train` without subfolders is a class, like `bus`."""
-    parts = {child: part for name, part in PART_NAMES.items() for child in list_visible(path, "*/") if child.name.lower() == name}
+    """The subfolders that are splits, if one is for training.
+
+    A folder `train` without subfolders is a class, like `bus`.
+    """
+    parts = {
+        child: part
+        for name, part in PART_NAMES.items()
+        for child in list_visible(path, "*/")
+        if child.name.lower() == name
+    }
     if any(_walk_folders(child) for child, part in parts.items() if part == "train"):
         return parts
     return {}
@@ -112,7 +161,9 @@ def _match_parts(path: Path) -> dict[Path, str]:
 
 def _walk_folders(folder: Path) -> list[Path]:
     """All visible folders below this one, also behind symbolic links."""
-    return [inner for child in list_visible(folder, "*/") for inner in (child, *_walk_folders(child))]
+    return [
+        inner for child in list_visible(folder, "*/") for inner in (child, *_walk_folders(child))
+    ]
 
 
 def _list_class_names(files: dict[Path, str]) -> tuple[str, ...]:
@@ -121,4 +172,6 @@ def _list_class_names(files: dict[Path, str]) -> tuple[str, ...]:
 
 def _read(images: Images, mode: Mode) -> Examples:
     files, labels = zip(*images, strict=True)
-    return Examples(images=read_images(files, mode)[:, None], labels=np.array(labels, dtype=np.int64))
+    return Examples(
+        images=read_images(files, mode)[:, None], labels=np.array(labels, dtype=np.int64)
+    )

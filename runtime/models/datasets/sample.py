@@ -1,6 +1,8 @@
-"""The examples of a model: its whole data set, a sample of a user's images, sounds or arrays, or random inputs.
+"""The examples of a model: its whole data set, a sample of a user's images, sounds or arrays, or
+random inputs.
 
-Builds call `examples_of`, which divides the examples into the parts "train", "validation" and "test".  The first case that applies counts:
+Builds call `examples_of`, which divides the examples into the parts "train", "validation" and
+"test". The first case that applies counts:
     no data set                                 the inputs in the user's example file, or else random ones
     a training without preprocessing            the whole data set
     a file of arrays                            a random sample of its rows
@@ -19,9 +21,21 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.media.images import Frame, ImageFiles, ImageSpec, find_all_images, find_images, read_images
+from drlctl.runtime.media.images import (
+    Frame,
+    ImageFiles,
+    ImageSpec,
+    find_all_images,
+    find_images,
+    read_images,
+)
 from drlctl.runtime.models.datasets import folder, load_dataset
-from drlctl.runtime.models.datasets.arrays import LABELS, is_array_file, read_arrays, split_by_example
+from drlctl.runtime.models.datasets.arrays import (
+    LABELS,
+    is_array_file,
+    read_arrays,
+    split_by_example,
+)
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
@@ -36,46 +50,71 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SIZES = {"train": 100, "validation": 200, "test": 300}
-"""Largest number of examples in each part, if no network is trained.  "train" is for the calibration."""
+"""Largest number of examples in each part, if no network is trained. "train" is for the
+calibration.
+"""
 SHARES = {"train": 7, "validation": 1, "test": 2}
 """Proportions in which the images for a training are divided, if their folder has no parts."""
 MAX_HELD = 2000
-"""Largest number of a folder's files for the validation, and for the test.  The standard error of an accuracy is then about 1 point."""
+"""Largest number of a folder's files for the validation, and for the test.
+
+The standard error of an accuracy is then about 1 point.
+"""
 MAX_STORED_BYTES = 100 << 20
-"""Limit for the size of a part's files that are kept with the model.  At least MIN_STORED files are kept."""
+"""Limit for the size of a part's files that are kept with the model.
+
+At least MIN_STORED files are kept.
+"""
 MIN_STORED = 20
 NO_LABEL = -1
 NUM_RANDOM_EXAMPLES = 64
 MIN_RANDOM_EXAMPLES = 4
 MAX_RANDOM_BYTES = 16 << 20
-"""Limit for the size of a part's random inputs.  At least MIN_RANDOM_EXAMPLES are drawn."""
+"""Limit for the size of a part's random inputs. At least MIN_RANDOM_EXAMPLES are drawn."""
 
 
-def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, and the examples of "train", "validation" and "test", prepared as specified.  Without labels, the labels are -1.
+def examples_of(
+    spec: ModelSpec, most: dict[str, int] | None = None
+) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """Classes, and the examples of "train", "validation" and "test", prepared as specified.
 
-    `most`: the largest number of examples of each part, in place of SIZES.  A training gets all examples, unless they are files.
-    Raises InvalidDataset if the data cannot be read, have changed since the specification was made, or have other classes.
+    Without labels, the labels are -1.
+
+    `most`: the largest number of examples of each part, in place of SIZES. A training gets all
+    examples, unless they are files.
+    Raises InvalidDataset if the data cannot be read, have changed since the specification was made,
+    or have other classes.
     """
     if spec.dataset is None:
         return (), _make_examples(spec)
     if spec.data_sha256 is not None and hash_data(Path(spec.dataset)) != spec.data_sha256:
-        raise InvalidDataset(f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build` again")
+        raise InvalidDataset(
+            f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build`"
+            " again"
+        )
     if spec.is_trained_here and spec.images is None:
         dataset = load_dataset(spec.dataset, spec.fit.seed)
         return dataset.classes, dataset.splits
     if is_array_file(spec.dataset):
         return _sample_arrays(spec, Path(spec.dataset), most or SIZES)
+
     is_sound = spec.sampling_rate_hz > 0
     if spec.labels == "data" and not is_sound and spec.dataset in BUILT_IN:
         dataset = load_dataset(spec.dataset)
         sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
-        return dataset.classes, {part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()}
+        return dataset.classes, {
+            part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()
+        }
     if spec.labels == "data":
-        classes, parts = folder.list_images(Path(spec.dataset), find_sounds if is_sound else find_images)
+        classes, parts = folder.list_images(
+            Path(spec.dataset), find_sounds if is_sound else find_images
+        )
         if spec.classes:
             outputs = map_folders_to_outputs(classes, spec.classes)
-            parts = {part: [(file, outputs[label]) for file, label in images] for part, images in parts.items()}
+            parts = {
+                part: [(file, outputs[label]) for file, label in images]
+                for part, images in parts.items()
+            }
     else:
         if is_sound:
             files = find_sounds(Path(spec.dataset), "**/*")
@@ -83,52 +122,90 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
             files = find_all_images(Path(spec.dataset))
         classes = ()
         parts = {"test": [(file, NO_LABEL) for file in files]}
-    # For a training without `most`, the limits add up to more than all files, so they only set the proportions of the parts.
+
+    # For a training without `most`, the limits add up to more than all files, so they only set the
+    # proportions of the parts.
     total = sum(map(len, parts.values()))
-    limits = most or {part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()}
+    limits = most or {
+        part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()
+    }
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
-    chosen = {part: images if part == "train" else images[:MAX_HELD] for part, images in chosen.items()}
+    chosen = {
+        part: images if part == "train" else images[:MAX_HELD] for part, images in chosen.items()
+    }
     return spec.classes or classes, {
-        part: _read(images, spec, as_files=part != "train" or not spec.is_trained_here) for part, images in chosen.items()
+        part: _read(images, spec, as_files=part != "train" or not spec.is_trained_here)
+        for part, images in chosen.items()
     }
 
 
 def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
-    """The inputs in the specification's example file, or else random ones.  Random images are JPEG files, like those of real requests."""
+    """The inputs in the specification's example file, or else random ones.
+
+    Random images are JPEG files, like those of real requests.
+    """
     if spec.example is not None:
         arrays = read_arrays(Path(spec.example), [own.name for own in spec.own_inputs])
         first, *further = split_by_example(arrays, spec.own_inputs, spec.example)
-        return dict.fromkeys(PARTS, Examples(images=first, labels=np.full(len(first), NO_LABEL, dtype=np.int64), further=tuple(further)))
+        return dict.fromkeys(
+            PARTS,
+            Examples(
+                images=first,
+                labels=np.full(len(first), NO_LABEL, dtype=np.int64),
+                further=tuple(further),
+            ),
+        )
+
     rng = np.random.default_rng(spec.fit.seed)
     example_bytes = sum(map(count_raw_bytes, spec.inputs.values()))
-    num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes)))
+    num = min(
+        NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes))
+    )
     drawn = draw_examples(spec.inputs.values(), num, rng)
     if spec.images is not None:
         _, channels, height, width = spec.input.shape
         files = [bytes(pack([image], "jpeg75").frames[0]) for image in drawn.array]
-        drawn = replace(drawn, images=ImageFiles(files, channels, Frame(height, width, spec.images)))
+        drawn = replace(
+            drawn, images=ImageFiles(files, channels, Frame(height, width, spec.images))
+        )
     return dict.fromkeys(PARTS, drawn)
 
 
-def _sample_arrays(spec: ModelSpec, path: Path, sizes: dict[str, int]) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, which are empty if neither the file nor the specification names them, and examples of each part."""
+def _sample_arrays(
+    spec: ModelSpec, path: Path, sizes: dict[str, int]
+) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """Classes, which are empty if neither the file nor the specification names them, and examples
+    of each part.
+    """
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
-        raise InvalidDataset(f"{path} has no array {LABELS!r}; add it, or use the examples without labels (--unlabelled)")
+        raise InvalidDataset(
+            f"{path} has no array {LABELS!r}; add it, or use the examples without labels"
+            " (--unlabelled)"
+        )
+
     first, *further = split_by_example(found, spec.own_inputs, path)
     if found.labels is None or spec.labels == "network":
         labels = np.full(len(first), NO_LABEL, dtype=np.int64)
     else:
         labels = found.labels
-    chosen = _choose({"train": list(range(len(first)))}, sizes, np.random.default_rng(spec.fit.seed))
+
+    chosen = _choose(
+        {"train": list(range(len(first)))}, sizes, np.random.default_rng(spec.fit.seed)
+    )
     every = Examples(images=first, labels=labels, further=tuple(further))
-    return spec.classes or found.classes, {part: every.select_rows(np.array(rows)) for part, rows in chosen.items()}
+    return spec.classes or found.classes, {
+        part: every.select_rows(np.array(rows)) for part, rows in chosen.items()
+    }
 
 
-def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
+def _choose(
+    parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator
+) -> dict[str, list[T]]:
     """At most `sizes` examples of each part.
 
-    Missing parts are taken from the others.  Training examples are used for the evaluation only if there are no other ones.
+    Missing parts are taken from the others. Training examples are used for the evaluation only if
+    there are no other ones.
     """
     if set(parts) == set(sizes):
         return {part: _shuffle(parts[part], rng)[:size] for part, size in sizes.items()}
@@ -137,18 +214,28 @@ def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Gen
     # Two parts are left: "train", and one that is divided into validation and test.
     (held,) = (images for part, images in parts.items() if part != "train")
     train = {"train": _shuffle(parts["train"], rng)[: sizes["train"]]}
-    return train | _divide(held, {part: size for part, size in sizes.items() if part != "train"}, rng)
+    return train | _divide(
+        held, {part: size for part, size in sizes.items() if part != "train"}, rng
+    )
 
 
-def _divide(examples: list[T], sizes: dict[str, int], rng: np.random.Generator) -> dict[str, list[T]]:
-    """Divide examples in the proportions of `sizes`.  If they are fewer than parts, every part has all."""
+def _divide(
+    examples: list[T], sizes: dict[str, int], rng: np.random.Generator
+) -> dict[str, list[T]]:
+    """Divide examples in the proportions of `sizes`.
+
+    If they are fewer than parts, every part has all.
+    """
     every = _shuffle(examples, rng)[: sum(sizes.values())]
     if len(every) < len(sizes):
         return dict.fromkeys(sizes, every)
     ends = np.maximum(np.cumsum(list(sizes.values())) * len(every) // sum(sizes.values()), 1)
     starts = [0, *ends[:-1]]
     # A part that rounding would leave empty shares the example before it.
-    return {part: every[min(start, end - 1) : end] for part, start, end in zip(sizes, starts, ends, strict=True)}
+    return {
+        part: every[min(start, end - 1) : end]
+        for part, start, end in zip(sizes, starts, ends, strict=True)
+    }
 
 
 def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
@@ -156,7 +243,8 @@ def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
 
 
 def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
-    """For each class folder, the index of the network's output with the same name, or else the folder's name as a number.
+    """For each class folder, the index of the network's output with the same name, or else the
+    folder's name as a number.
 
     Raises InvalidDataset for a folder that matches no output, or several.
     """
@@ -165,36 +253,54 @@ def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> li
         return [int(name) for name in folders]
     if unknown:
         raise InvalidDataset(
-            f"the folders {', '.join(unknown[:5])} are not among the network's {len(outputs)} classes, which begin with"
-            f" {', '.join(outputs[:3])}; rename them, or name the outputs with --classes"
+            f"the folders {', '.join(unknown[:5])} are not among the network's {len(outputs)}"
+            f" classes, which begin with {', '.join(outputs[:3])}; rename them, or name the outputs"
+            " with --classes"
         )
     if twice := [name for name in folders if outputs.count(name) > 1]:
         raise InvalidDataset(
-            f"several outputs of the network are called {twice[0]!r}, so the images in that folder could belong to either;"
-            " give these outputs different names with --classes, and the folder one of them"
+            f"several outputs of the network are called {twice[0]!r}, so the images in that folder"
+            " could belong to either; give these outputs different names with --classes, and the"
+            " folder one of them"
         )
     return [outputs.index(name) for name in folders]
 
 
 def _read(labelled_files: Images, spec: ModelSpec, *, as_files: bool) -> Examples:
-    """Read images or sounds.  `as_files`: keep images as files, which requests send and which need less memory; else decode them."""
+    """Read images or sounds.
+
+    `as_files`: keep images as files, which requests send and which need less memory; else decode
+    them.
+    """
     files, labels = zip(*labelled_files, strict=True)
     if spec.sampling_rate_hz:
         samples = (read_samples(file, spec.sampling_rate_hz) for file in files)
-        sounds = np.stack([fit_samples(each, spec.input.shape, standardise=spec.standardises_sounds) for each in samples])
+        sounds = np.stack(
+            [
+                fit_samples(each, spec.input.shape, standardise=spec.standardises_sounds)
+                for each in samples
+            ]
+        )
         return Examples(images=sounds, labels=np.array(labels, dtype=np.int64))
+
     _, channels, height, width = spec.input.shape
     frame = Frame(height, width, spec.images or ImageSpec())
     if not as_files:
         images = read_images(files, "L" if channels == 1 else "RGB", frame)[:, None]
         return Examples(images=images, labels=np.array(labels, dtype=np.int64))
+
     contents = [file.read_bytes() for file in files]
     num_kept = max(MIN_STORED, MAX_STORED_BYTES * len(contents) // sum(map(len, contents)))
-    return Examples(images=ImageFiles(contents[:num_kept], channels, frame), labels=np.array(labels[:num_kept], dtype=np.int64))
+    return Examples(
+        images=ImageFiles(contents[:num_kept], channels, frame),
+        labels=np.array(labels[:num_kept], dtype=np.int64),
+    )
 
 
 def _take_first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:
     if examples.images.shape[1:] != spec.input.shape:
         got, expected = (list(shape) for shape in (examples.images.shape[1:], spec.input.shape))
-        raise InvalidDataset(f"images of {spec.dataset} have the shape {got}, and the network's input has {expected}")
+        raise InvalidDataset(
+            f"images of {spec.dataset} have the shape {got}, and the network's input has {expected}"
+        )
     return examples.select_rows(slice(size))

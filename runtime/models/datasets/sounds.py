@@ -17,24 +17,41 @@ from drlctl.runtime.storage.files import list_visible
 
 SUFFIX = ".wav"
 MIN_VARIANCE = 1e-7
-"""Added to the variance of a sound that is standardised.  Source: Wav2Vec2FeatureExtractor of transformers."""
+"""Added to the variance of a sound that is standardised.
+
+Source: Wav2Vec2FeatureExtractor of transformers.
+"""
 
 
 def find_sounds(folder: Path, pattern: str = "*") -> list[Path]:
-    """Sorted sound files in a folder, recognised by their suffix.  Empty if the folder does not exist."""
-    return [file for file in list_visible(folder, pattern) if file.suffix.lower() == SUFFIX and file.is_file()]
+    """Sorted sound files in a folder, recognised by their suffix.
+
+    Empty if the folder does not exist.
+    """
+    return [
+        file
+        for file in list_visible(folder, pattern)
+        if file.suffix.lower() == SUFFIX and file.is_file()
+    ]
 
 
 def read_rate_hz(file: Path) -> int:
-    """Sampling rate of a sound file.  Raises InvalidDataset."""
+    """Sampling rate of a sound file. Raises InvalidDataset."""
     return _read(file)[0]
 
 
 def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
-    """The mean of a file's channels, float32 [number of samples].  Raises InvalidDataset, also for another sampling rate."""
+    """The mean of a file's channels, float32 [number of samples].
+
+    Raises InvalidDataset, also for another sampling rate.
+    """
     found_hz, values = _read(file)
     if found_hz != rate_hz:
-        raise InvalidDataset(f"{_describe_file(file)} must have {rate_hz} samples per second, got {found_hz}; convert it first")
+        raise InvalidDataset(
+            f"{_describe_file(file)} must have {rate_hz} samples per second, got {found_hz};"
+            " convert it first"
+        )
+
     check_free_memory("the sound", 16 * values.size)  # two copies in float64
     if values.dtype.kind in "iu":
         limits = np.iinfo(values.dtype)
@@ -43,14 +60,22 @@ def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
     return (values.mean(axis=1) if values.ndim > 1 else values).astype(np.float32)
 
 
-def fit_samples(samples: np.ndarray, shape: Sequence[int], *, standardise: bool = False) -> np.ndarray:
-    """Samples [T] as float32 of this shape.  A longer sound is cut at its end, and a shorter one is followed by zeros.
+def fit_samples(
+    samples: np.ndarray, shape: Sequence[int], *, standardise: bool = False
+) -> np.ndarray:
+    """Samples [T] as float32 of this shape.
+
+    A longer sound is cut at its end, and a shorter one is followed by zeros.
 
     `standardise`: to the mean 0 and the variance 1, before the zeros are added.
     """
     fitted = np.zeros(math.prod(shape), dtype=np.float32)
     kept = samples[: len(fitted)]
-    fitted[: len(kept)] = (kept - kept.mean()) / np.sqrt(kept.var() + MIN_VARIANCE) if standardise and len(kept) else kept
+    fitted[: len(kept)] = (
+        (kept - kept.mean()) / np.sqrt(kept.var() + MIN_VARIANCE)
+        if standardise and len(kept)
+        else kept
+    )
     return fitted.reshape(shape)
 
 
@@ -66,7 +91,8 @@ def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
         from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
 
     try:
-        with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata
+        # About metadata.
+        with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):
             return wavfile.read(file if isinstance(file, Path) else io.BytesIO(file))
     except Exception as exc:  # scipy raises errors of many kinds for damaged files
         raise InvalidDataset(f"{_describe_file(file)} is not a readable audio file: {exc}") from exc

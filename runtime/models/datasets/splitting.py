@@ -30,13 +30,20 @@ def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples
 
 
 def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]:
-    """Divide examples into (the rest, `count` examples), stratified.  Raises InvalidDataset if a class has too few examples."""
+    """Divide examples into (the rest, `count` examples), stratified.
+
+    Raises InvalidDataset if a class has too few examples.
+    """
     everything = np.arange(len(examples.labels))
     labels = examples.labels
     try:
-        rest, taken = train_test_split(everything, test_size=count, stratify=labels, random_state=seed)
+        rest, taken = train_test_split(
+            everything, test_size=count, stratify=labels, random_state=seed
+        )
     except ValueError as exc:
-        raise InvalidDataset(f"cannot divide {len(labels)} images so that {count} of them contain every class: {exc}") from exc
+        raise InvalidDataset(
+            f"cannot divide {len(labels)} images so that {count} of them contain every class: {exc}"
+        ) from exc
     return examples.select_rows(rest), examples.select_rows(taken)
 
 

@@ -20,9 +20,13 @@ def collect_values(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
 
 
 def collect_shapes(graph: onnx.GraphProto) -> dict[str, tuple[int, ...]]:
-    """Name -> shape of the inputs, the outputs, the typed inner tensors and the weights.  Variable lengths are 0."""
+    """Name -> shape of the inputs, the outputs, the typed inner tensors and the weights.
+
+    Variable lengths are 0.
+    """
     shapes = {
-        name: tuple(max(0, axis.dim_value) for axis in value.type.tensor_type.shape.dim) for name, value in collect_values(graph).items()
+        name: tuple(max(0, axis.dim_value) for axis in value.type.tensor_type.shape.dim)
+        for name, value in collect_values(graph).items()
     }
     return shapes | {weight.name: tuple(weight.dims) for weight in graph.initializer}
 
@@ -47,21 +51,35 @@ def collect_readers(graph: onnx.GraphProto) -> defaultdict[str, list[int]]:
 
 
 def list_reads(node: onnx.NodeProto) -> list[str]:
-    """Names of the tensors that an operator reads.  The bodies of If, Loop and Scan can read tensors from outside."""
+    """Names of the tensors that an operator reads.
+
+    The bodies of If, Loop and Scan can read tensors from outside.
+    """
     names = list(node.input)
     for body in (attribute.g for attribute in node.attribute if attribute.HasField("g")):
-        own = {value.name for value in (*body.input, *body.initializer)} | {name for inner in body.node for name in inner.output}
-        used = [*(name for inner in body.node for name in list_reads(inner)), *(value.name for value in body.output)]
+        own = {value.name for value in (*body.input, *body.initializer)} | {
+            name for inner in body.node for name in inner.output
+        }
+        used = [
+            *(name for inner in body.node for name in list_reads(inner)),
+            *(value.name for value in body.output),
+        ]
         names += [name for name in used if name not in own]
     return names
 
 
-def append_node(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **attributes: Any) -> str:
+def append_node(
+    model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **attributes: Any
+) -> str:
     """Append a node whose inputs are names or constants, and return the name of its output."""
     output = f"{APPENDED}{len(model.graph.node)}"
-    names = [one if isinstance(one, str) else f"{output}_{index}" for index, one in enumerate(inputs)]
+    names = [
+        one if isinstance(one, str) else f"{output}_{index}" for index, one in enumerate(inputs)
+    ]
     model.graph.initializer.extend(
-        numpy_helper.from_array(one, name) for one, name in zip(inputs, names, strict=True) if not isinstance(one, str)
+        numpy_helper.from_array(one, name)
+        for one, name in zip(inputs, names, strict=True)
+        if not isinstance(one, str)
     )
     model.graph.node.append(helper.make_node(operator, names, [output], name=output, **attributes))
     return output
@@ -69,7 +87,9 @@ def append_node(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray
 
 def drop_unused(graph: onnx.GraphProto) -> None:
     """Remove the constants that no operator reads, because ONNX Runtime warns of them."""
-    read = {name for node in graph.node for name in list_reads(node)} | {value.name for value in graph.output}
+    read = {name for node in graph.node for name in list_reads(node)} | {
+        value.name for value in graph.output
+    }
     for index in reversed(range(len(graph.initializer))):
         if graph.initializer[index].name not in read:
             del graph.initializer[index]

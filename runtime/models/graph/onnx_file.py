@@ -1,7 +1,7 @@
 """A user's ONNX file: reading it, what it declares, and its preparation for cuts.
 
-The preparation fixes no shape in the operators, so the graph still takes every input that the file takes.  It only notes the shapes
-of a typical request, by which cuts are chosen.
+The preparation fixes no shape in the operators, so the graph still takes every input that the file
+takes. It only notes the shapes of a typical request, by which cuts are chosen.
 """
 
 from __future__ import annotations
@@ -26,37 +26,74 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.messages import DType
-from drlctl.runtime.models.graph.basics import collect_shapes, collect_weights, list_reads, read_attributes
+from drlctl.runtime.models.graph.basics import (
+    collect_shapes,
+    collect_weights,
+    list_reads,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
 from drlctl.runtime.models.spec.formats import check_formats
 
 MIN_OPSET = 13
-"""Older graphs are converted.  Since opset 13, quantised weights can have a scale for each channel."""
+"""Older graphs are converted.
+
+Since opset 13, quantised weights can have a scale for each channel.
+"""
 MIN_IR_VERSION = 7
-"""ONNX IR version for MIN_OPSET.  Older ones list all weights as inputs."""
+"""ONNX IR version for MIN_OPSET. Older ones list all weights as inputs."""
 MAX_BYTES = 2**31 - 1
 """Limit of protobuf."""
 _NOT_TWICE = ["MatMulAddFusion"]
-"""Optimisations of ONNX Runtime that fail if they run twice on a graph, because they would add tensors with the same names."""
-_WEIGHTS = (TensorProto.FLOAT, TensorProto.FLOAT16, TensorProto.DOUBLE, TensorProto.INT8, TensorProto.UINT8)
-_KEEPS_VALUES = frozenset({"Cast", "DequantizeLinear", "Flatten", "Identity", "QuantizeLinear", "Reshape", "Squeeze", "Unsqueeze"})
+"""Optimisations of ONNX Runtime that fail if they run twice on a graph, because they would add
+tensors with the same names.
+"""
+_WEIGHTS = (
+    TensorProto.FLOAT,
+    TensorProto.FLOAT16,
+    TensorProto.DOUBLE,
+    TensorProto.INT8,
+    TensorProto.UINT8,
+)
+_KEEPS_VALUES = frozenset(
+    {
+        "Cast",
+        "DequantizeLinear",
+        "Flatten",
+        "Identity",
+        "QuantizeLinear",
+        "Reshape",
+        "Squeeze",
+        "Unsqueeze",
+    }
+)
 """Operators that change only the shape or the precision of their input."""
 
 
 def read_graph(path: Path) -> onnx.ModelProto:
-    """Read an ONNX file, with its external weights inside.  Raises InvalidModel unless ONNX Runtime loads it too."""
+    """Read an ONNX file, with its external weights inside.
+
+    Raises InvalidModel unless ONNX Runtime loads it too.
+    """
     check_formats(path, path.name)
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
         for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model.graph)):
             _read_external(tensor, path)
         if model.ByteSize() > MAX_BYTES:
-            raise ValueError(f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed")
+            raise ValueError(
+                f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed"
+            )
         open_trial_session(model, optimised=False)
-    except Exception as exc:  # exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base
-        raise InvalidModel(f"{path} is not an ONNX model that ONNX Runtime can load: {exc}") from exc
-    outputs = {value.name: value for value in model.graph.output}  # one that is listed twice is sent once
+    # Exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base.
+    except Exception as exc:
+        raise InvalidModel(
+            f"{path} is not an ONNX model that ONNX Runtime can load: {exc}"
+        ) from exc
+
+    # One that is listed twice is sent once.
+    outputs = {value.name: value for value in model.graph.output}
     del model.graph.output[:]
     model.graph.output.extend(outputs.values())
     return model
@@ -67,18 +104,28 @@ def fix_size_input(model: onnx.ModelProto) -> None:
     images, *further = list_inputs(model)
     sides = (read_tensor_type(images).shape or ())[2:]
     if [value.name for value in further] == [SIZE_INPUT] and len(sides) == 2 and all(sides):
-        model.graph.initializer.append(numpy_helper.from_array(np.array([sides[::-1]], read_tensor_type(further[0]).dtype), SIZE_INPUT))
+        model.graph.initializer.append(
+            numpy_helper.from_array(
+                np.array([sides[::-1]], read_tensor_type(further[0]).dtype), SIZE_INPUT
+            )
+        )
         model.graph.input.remove(further[0])
 
 
 def external_files(path: Path) -> set[str]:
-    """Names of the files in which an ONNX file has its weights.  Raises InvalidModel."""
+    """Names of the files in which an ONNX file has its weights. Raises InvalidModel."""
     check_formats(path, path.name)
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
     except Exception as exc:  # exceptions of the file system and of protobuf have no common base
         raise InvalidModel(f"{path} is not an ONNX file: {exc}") from exc
-    return {entry.value for tensor in _walk_tensors(model.graph) for entry in tensor.external_data if entry.key == "location"}
+
+    return {
+        entry.value
+        for tensor in _walk_tensors(model.graph)
+        for entry in tensor.external_data
+        if entry.key == "location"
+    }
 
 
 def _walk_tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
@@ -92,14 +139,24 @@ def _walk_tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
 
 
 def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
-    """Load a tensor's external data.  The file must be in the model's folder or, as in the hub's cache, in that of the link's target."""
+    """Load a tensor's external data.
+
+    The file must be in the model's folder or, as in the hub's cache, in that of the link's target.
+    """
     place = external_data_helper.ExternalDataInfo(tensor)
     path = (model_path.parent / place.location).resolve()
-    if not any(path.is_relative_to(folder) for folder in (model_path.parent.resolve(), model_path.resolve().parent)):
-        raise ValueError(f"its weights {place.location!r} are not inside its folder; copy them there")
+    if not any(
+        path.is_relative_to(folder)
+        for folder in (model_path.parent.resolve(), model_path.resolve().parent)
+    ):
+        raise ValueError(
+            f"its weights {place.location!r} are not inside its folder; copy them there"
+        )
+
     with path.open("rb") as file:
         file.seek(place.offset or 0)
         tensor.raw_data = file.read(min(place.length or MAX_BYTES, path.stat().st_size))
+
     tensor.data_location = TensorProto.DEFAULT
     del tensor.external_data[:]
 
@@ -109,8 +166,17 @@ def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
 
 
 def list_inputs(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
-    """The graph's inputs, without the weights that older files list among them.  Raises InvalidModel if there is none."""
-    weights = {tensor.name for tensor in (*model.graph.initializer, *(sparse.values for sparse in model.graph.sparse_initializer))}
+    """The graph's inputs, without the weights that older files list among them.
+
+    Raises InvalidModel if there is none.
+    """
+    weights = {
+        tensor.name
+        for tensor in (
+            *model.graph.initializer,
+            *(sparse.values for sparse in model.graph.sparse_initializer),
+        )
+    }
     inputs = [value for value in model.graph.input if value.name not in weights]
     if not inputs:
         raise InvalidModel("an ONNX model must have an input, got none")
@@ -118,16 +184,28 @@ def list_inputs(model: onnx.ModelProto) -> list[onnx.ValueInfoProto]:
 
 
 def read_tensor_type(value: onnx.ValueInfoProto) -> TensorType:
-    """The declared type of an input or output.  Negative lengths are variable.  Raises InvalidModel if messages cannot carry it."""
+    """The declared type of an input or output.
+
+    Negative lengths are variable. Raises InvalidModel if messages cannot carry it.
+    """
     kind = value.type.tensor_type
     dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name if kind.elem_type else None
     if dtype not in (*get_args(DType), "object"):
         got = dtype or str(value.type.WhichOneof("value")).removesuffix("_type")
         raise InvalidModel(
-            f"{value.name!r} has the type {got}, but inputs and outputs must be tensors of text, {', '.join(get_args(DType))}"
+            f"{value.name!r} has the type {got}, but inputs and outputs must be tensors of text,"
+            f" {', '.join(get_args(DType))}"
         )
-    shape = [extent.dim_value if extent.HasField("dim_value") and extent.dim_value >= 0 else None for extent in kind.shape.dim]
-    fields = {"name": value.name, "dtype": TEXT if dtype == "object" else dtype, "shape": shape if kind.HasField("shape") else None}
+
+    shape = [
+        extent.dim_value if extent.HasField("dim_value") and extent.dim_value >= 0 else None
+        for extent in kind.shape.dim
+    ]
+    fields = {
+        "name": value.name,
+        "dtype": TEXT if dtype == "object" else dtype,
+        "shape": shape if kind.HasField("shape") else None,
+    }
     return msgspec.convert(fields, TensorType)
 
 
@@ -144,17 +222,31 @@ def find_last_operators(model: onnx.ModelProto) -> dict[str, str]:
 
 
 def read_class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
-    """The names of the classes in a classical model, as converters of scikit-learn and XGBoost write them.  Empty for other models."""
+    """The names of the classes in a classical model, as converters of scikit-learn and XGBoost
+    write them.
+
+    Empty for other models.
+    """
     for node in reversed(model.graph.node):
         for attribute in node.attribute:
-            if node.domain == "ai.onnx.ml" and attribute.name.startswith("classlabels_") and (attribute.strings or attribute.ints):
-                return tuple(name.decode(errors="replace") for name in attribute.strings) or tuple(map(str, attribute.ints))
+            if (
+                node.domain == "ai.onnx.ml"
+                and attribute.name.startswith("classlabels_")
+                and (attribute.strings or attribute.ints)
+            ):
+                return tuple(name.decode(errors="replace") for name in attribute.strings) or tuple(
+                    map(str, attribute.ints)
+                )
     return ()
 
 
 def detect_precision(model: onnx.ModelProto) -> str:
     """How a file stores its weights: "quantised", "float16", or "" for full precision."""
-    if any(part in node.op_type for node in model.graph.node for part in ("uantizeLinear", "QLinear", "Integer", "NBits")):
+    if any(
+        part in node.op_type
+        for node in model.graph.node
+        for part in ("uantizeLinear", "QLinear", "Integer", "NBits")
+    ):
         return "quantised"
     if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _walk_tensors(model.graph)):
         return "float16"
@@ -173,10 +265,15 @@ def describe_layers(model: onnx.ModelProto) -> tuple[int, list[int]]:
 
 
 def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
-    """Number of parameters, and FLOPs for one input.  Operators count only if the model has their shapes."""
+    """Number of parameters, and FLOPs for one input.
+
+    Operators count only if the model has their shapes.
+    """
     graph = model.graph
     shapes = collect_shapes(graph)
-    num_parameters = sum(math.prod(tensor.dims) for tensor in _walk_tensors(graph) if tensor.data_type in _WEIGHTS)
+    num_parameters = sum(
+        math.prod(tensor.dims) for tensor in _walk_tensors(graph) if tensor.data_type in _WEIGHTS
+    )
     return num_parameters, sum(count_node_flops(node, shapes) for node in graph.node)
 
 
@@ -185,17 +282,24 @@ def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
 
 
 def replace_maps(model: onnx.ModelProto) -> onnx.ModelProto:
-    """The model, or a copy that returns a tensor [N, C] in place of each list of N maps from class to score, which a ZipMap makes."""
+    """The model, or a copy that returns a tensor [N, C] in place of each list of N maps from class
+    to score, which a ZipMap makes.
+    """
     zipped = {node.output[0] for node in model.graph.node if node.op_type == "ZipMap"}
     if zipped.isdisjoint(value.name for value in model.graph.output):
         return model
+
     model = deepcopy(model)
     for node in model.graph.node:
         if node.op_type == "ZipMap":
             node.CopyFrom(helper.make_node("Identity", node.input, node.output))
+
     for value in model.graph.output:
         if value.name in zipped:
-            value.CopyFrom(helper.make_tensor_value_info(value.name, TensorProto.FLOAT, [None, None]))
+            value.CopyFrom(
+                helper.make_tensor_value_info(value.name, TensorProto.FLOAT, [None, None])
+            )
+
     if all(each.domain not in {"", "ai.onnx"} for each in model.opset_import):
         model.opset_import.add(domain="", version=MIN_OPSET)
     del model.graph.value_info[:]
@@ -203,24 +307,36 @@ def replace_maps(model: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
-    """A copy with at least MIN_OPSET if it can be converted, with constants computed, and with normalisations folded into layers.
+    """A copy with at least MIN_OPSET if it can be converted, with constants computed, and with
+    normalisations folded into layers.
 
-    Quantised and float16 files are not folded, because ONNX Runtime would rewrite them for this processor.
+    Quantised and float16 files are not folded, because ONNX Runtime would rewrite them for this
+    processor.
     Raises the errors of ONNX Runtime.
     """
     model = deepcopy(model)
     own = list_inputs(model)
     del model.graph.value_info[:], model.graph.input[:]
-    model.graph.input.extend(own)  # weights that are also inputs could be replaced, so nothing that depends on them would be folded
+
+    # Weights that are also inputs could be replaced, so nothing that depends on them would be
+    # folded.
+    model.graph.input.extend(own)
     model.ir_version = max(model.ir_version, MIN_IR_VERSION)
-    for extent in (extent for value in model.graph.input for extent in value.type.tensor_type.shape.dim if extent.dim_value < 0):
+    for extent in (
+        extent
+        for value in model.graph.input
+        for extent in value.type.tensor_type.shape.dim
+        if extent.dim_value < 0
+    ):
         extent.Clear()
+
     for value in model.graph.output:
         value.type.tensor_type.ClearField("shape")
     _sort(model.graph)
     model = _upgrade_opset(model)
     if not detect_precision(model):
         model = _fold(model)
+
     _make_activations_unsigned(model.graph)
     for number, node in enumerate(model.graph.node):
         node.name = f"{node.op_type}_{number}"  # names may be missing, and the quantiser needs them
@@ -228,22 +344,36 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def record_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx.ModelProto:
-    """A copy that notes the type and shape which each tensor has for an example.  Raises the errors of ONNX Runtime.
+    """A copy that notes the type and shape which each tensor has for an example.
 
-    A run shows them also where ONNX cannot infer them: for operators of other domains, and for shapes that depend on values.
+    Raises the errors of ONNX Runtime.
+
+    A run shows them also where ONNX cannot infer them: for operators of other domains, and for
+    shapes that depend on values.
     """
     model = deepcopy(model)
     del model.graph.value_info[:]
     feed = {value.name: tensor for value, tensor in zip(model.graph.input, example, strict=True)}
-    types = _find_element_types(model) | {value.name: value.type.tensor_type.elem_type for value in model.graph.input}
+    types = _find_element_types(model) | {
+        value.name: value.type.tensor_type.elem_type for value in model.graph.input
+    }
     probe = deepcopy(model)
     del probe.graph.output[:]
-    probe.graph.node.extend(helper.make_node("Shape", [name], [f"drlctl_shape_{number}"]) for number, name in enumerate(types))
-    probe.graph.output.extend(onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types)))
+    probe.graph.node.extend(
+        helper.make_node("Shape", [name], [f"drlctl_shape_{number}"])
+        for number, name in enumerate(types)
+    )
+    probe.graph.output.extend(
+        onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types))
+    )
     shapes = open_trial_session(probe, optimised=False).run(None, feed)
-    values = {name: helper.make_tensor_value_info(name, types[name], shape.tolist()) for name, shape in zip(types, shapes, strict=True)}
+    values = {
+        name: helper.make_tensor_value_info(name, types[name], shape.tolist())
+        for name, shape in zip(types, shapes, strict=True)
+    }
     for value in (*model.graph.input, *model.graph.output):
         value.CopyFrom(values.pop(value.name, value))
+
     model.graph.value_info.extend(values.values())
     return model
 
@@ -252,17 +382,31 @@ def _find_element_types(model: onnx.ModelProto) -> dict[str, int]:
     """Name -> ONNX's element type, of each tensor that an operator computes."""
     probe = deepcopy(model)
     del probe.graph.output[:]
-    probe.graph.output.extend(onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name)
+    probe.graph.output.extend(
+        onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name
+    )
     outputs = open_trial_session(probe, optimised=False).get_outputs()
-    names = {value.name: value.type.removeprefix("tensor(").removesuffix(")") for value in outputs if value.type.startswith("tensor(")}
+    names = {
+        value.name: value.type.removeprefix("tensor(").removesuffix(")")
+        for value in outputs
+        if value.type.startswith("tensor(")
+    }
     return {name: TensorProto.DataType.Value(kind.upper()) for name, kind in names.items()}
 
 
 def _sort(graph: onnx.GraphProto) -> None:
-    """Put each operator behind those whose results it reads, and keep the order otherwise.  ONNX Runtime accepts any order."""
-    producers = {name: index for index, node in enumerate(graph.node) for name in node.output if name}
+    """Put each operator behind those whose results it reads, and keep the order otherwise.
+
+    ONNX Runtime accepts any order.
+    """
+    producers = {
+        name: index for index, node in enumerate(graph.node) for name in node.output if name
+    }
     sorter = TopologicalSorter(
-        {index: {producers[name] for name in list_reads(node) if name in producers} for index, node in enumerate(graph.node)}
+        {
+            index: {producers[name] for name in list_reads(node) if name in producers}
+            for index, node in enumerate(graph.node)
+        }
     )
     sorter.prepare()
     ready: list[int] = []
@@ -273,13 +417,19 @@ def _sort(graph: onnx.GraphProto) -> None:
         first = heapq.heappop(ready)
         nodes.append(graph.node[first])
         sorter.done(first)
+
     del graph.node[:]
     graph.node.extend(nodes)
 
 
 def _upgrade_opset(model: onnx.ModelProto) -> onnx.ModelProto:
-    """The model converted to at least MIN_OPSET.  If that fails, it is returned unchanged, and can still be cut."""
-    version = next((each.version for each in model.opset_import if each.domain in {"", "ai.onnx"}), MIN_OPSET)
+    """The model converted to at least MIN_OPSET.
+
+    If that fails, it is returned unchanged, and can still be cut.
+    """
+    version = next(
+        (each.version for each in model.opset_import if each.domain in {"", "ai.onnx"}), MIN_OPSET
+    )
     if version >= MIN_OPSET:
         return model
     try:
@@ -289,23 +439,43 @@ def _upgrade_opset(model: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
-    """Shift the int8 tensors between a quantisation and its only dequantisation to uint8.  They stand for the same values.
+    """Shift the int8 tensors between a quantisation and its only dequantisation to uint8.
 
-    On x86, ONNX Runtime computes a layer in integers only after this change, which it makes itself if it has both operators
-    (`QDQS8ToU8Transformer`).  A cut separates them, so the next layer would run in floats, more slowly and with other rounding.
+    They stand for the same values.
+
+    On x86, ONNX Runtime computes a layer in integers only after this change, which it makes itself
+    if it has both operators (`QDQS8ToU8Transformer`). A cut separates them, so the next layer would
+    run in floats, more slowly and with other rounding.
     """
-    uses = Counter([*(name for node in graph.node for name in list_reads(node)), *(value.name for value in graph.output)])
+    uses = Counter(
+        [
+            *(name for node in graph.node for name in list_reads(node)),
+            *(value.name for value in graph.output),
+        ]
+    )
     weights = collect_weights(graph)
     quantisers = {node.output[0]: node for node in graph.node if node.op_type == "QuantizeLinear"}
     for node in graph.node:
-        if node.op_type != "DequantizeLinear" or node.input[0] not in quantisers or uses[node.input[0]] > 1 or uses[node.output[0]] > 1:
+        if (
+            node.op_type != "DequantizeLinear"
+            or node.input[0] not in quantisers
+            or uses[node.input[0]] > 1
+            or uses[node.output[0]] > 1
+        ):
             continue
+
         pair = (quantisers[node.input[0]], node)
-        # The input 2 of both operators is the zero point.  Each must be one constant of int8, whose type is that of the integers.
+        # The input 2 of both operators is the zero point. Each must be one constant of int8, whose
+        # type is that of the integers.
         zeros = [weights[name] for each in pair for name in each.input[2:] if name in weights]
         declares_type = "output_dtype" in read_attributes(pair[0])
-        if declares_type or [(zero.data_type, math.prod(zero.dims)) for zero in zeros] != [(TensorProto.INT8, 1)] * 2:
+        if (
+            declares_type
+            or [(zero.data_type, math.prod(zero.dims)) for zero in zeros]
+            != [(TensorProto.INT8, 1)] * 2
+        ):
             continue
+
         for each, zero in zip(pair, zeros, strict=True):
             each.input[2] = f"drlctl_unsigned_{zero.name}"
             if each.input[2] not in weights:
@@ -321,5 +491,10 @@ def _fold(model: onnx.ModelProto) -> onnx.ModelProto:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "folded.onnx"
         options.optimized_model_filepath = str(path)
-        ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"], disabled_optimizers=_NOT_TWICE)
+        ort.InferenceSession(
+            model.SerializeToString(),
+            options,
+            providers=["CPUExecutionProvider"],
+            disabled_optimizers=_NOT_TWICE,
+        )
         return onnx.load(path)

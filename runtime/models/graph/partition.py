@@ -10,7 +10,12 @@ import onnx
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.backbone import find_backbone, find_exit_outputs
-from drlctl.runtime.models.graph.cut_points import CutPoint, choose_cuts, find_cuts, keep_finite_cuts
+from drlctl.runtime.models.graph.cut_points import (
+    CutPoint,
+    choose_cuts,
+    find_cuts,
+    keep_finite_cuts,
+)
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 SCOPES_KEY = "pkg.torch.onnx.name_scopes"
@@ -20,28 +25,51 @@ SCOPES_KEY = "pkg.torch.onnx.name_scopes"
 def find_stages(
     model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
 ) -> tuple[tuple[CutPoint, ...], tuple[CutPoint, ...]]:
-    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic if there are none.
+    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic if there
+    are none.
 
-    The graph must have inferred shapes.  `examples`: an array for each input; places whose tensors may not be finite are not cut.
+    The graph must have inferred shapes. `examples`: an array for each input; places whose tensors
+    may not be finite are not cut.
     Raises InvalidModel if the graph cannot be cut so.
     """
     candidates = find_cuts(model.graph)
     if examples:
         candidates = keep_finite_cuts(model, candidates, examples)
-    return candidates, find_cuts_after(model.graph, candidates, after) if after else choose_cuts(candidates, max_stages)
+    return candidates, find_cuts_after(model.graph, candidates, after) if after else choose_cuts(
+        candidates, max_stages
+    )
 
 
-def stage_at(model: onnx.ModelProto, cuts: Sequence[CutPoint], declared: Sequence[onnx.ValueInfoProto] = ()) -> StagedGraph:
-    """Cut a graph at `cuts`, beginning with the input.  The last exit's head is after the last cut."""
+def stage_at(
+    model: onnx.ModelProto, cuts: Sequence[CutPoint], declared: Sequence[onnx.ValueInfoProto] = ()
+) -> StagedGraph:
+    """Cut a graph at `cuts`, beginning with the input.
+
+    The last exit's head is after the last cut.
+    """
     outputs = find_exit_outputs(model.graph)
-    ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {len(outputs) - 1: len(cuts) - 1}
+    ends = {exit: number for number, cut in enumerate(cuts) for exit in cut.exits} | {
+        len(outputs) - 1: len(cuts) - 1
+    }
     missing = [exit for exit in range(len(outputs)) if exit not in ends]
     if missing:
-        raise InvalidModel(f"there must be a cut at every exit, but none is at exits {missing}; cuts are {[cut.position for cut in cuts]}")
-    return StagedGraph(model, [cut.tensors for cut in cuts], outputs, [ends[exit] for exit in range(len(outputs))], declared)
+        raise InvalidModel(
+            f"there must be a cut at every exit, but none is at exits {missing}; cuts are"
+            f" {[cut.position for cut in cuts]}"
+        )
+
+    return StagedGraph(
+        model,
+        [cut.tensors for cut in cuts],
+        outputs,
+        [ends[exit] for exit in range(len(outputs))],
+        declared,
+    )
 
 
-def find_cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Sequence[str]) -> tuple[CutPoint, ...]:
+def find_cuts_after(
+    graph: onnx.GraphProto, candidates: Sequence[CutPoint], names: Sequence[str]
+) -> tuple[CutPoint, ...]:
     """The input, and the cut after the last node of each named submodule, such as "features.3".
 
     Raises InvalidModel for an unknown submodule, and for a place that cannot be cut.
@@ -53,11 +81,15 @@ def find_cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], name
         inside = [index for index, scope in enumerate(scopes) if name in scope]
         if not inside:
             existing = sorted({each for scope in scopes for each in scope[1:-1]})
-            raise InvalidModel(f"the backbone has no submodule {name!r}; use some of {', '.join(existing)}")
+            raise InvalidModel(
+                f"the backbone has no submodule {name!r}; use some of {', '.join(existing)}"
+            )
+
         cut = by_position.get(inside[-1] + 1)
         if cut is None or cut.position <= cuts[-1].position:
             raise InvalidModel(
-                f"cannot cut after {name!r}: it must be before the last layer and after the previous cut, and its output must be finite"
+                f"cannot cut after {name!r}: it must be before the last layer and after the"
+                " previous cut, and its output must be finite"
             )
         cuts.append(cut)
     return tuple(cuts)

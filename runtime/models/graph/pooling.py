@@ -1,7 +1,7 @@
 """Operators that turn the vectors of a text's tokens into one embedding.
 
-Source: the modules `Pooling` and `Normalize` of sentence-transformers 6.3.
-The operators mean the same in every opset from 11 on, so they can follow a user's graph without a conversion.
+Source: the modules `Pooling` and `Normalize` of sentence-transformers 6.3. The operators mean the
+same in every opset from 11 on, so they can follow a user's graph without a conversion.
 """
 
 from __future__ import annotations
@@ -21,16 +21,27 @@ STEPS = {
     "lasttoken": "weights = Hardmax<axis=2>(counts)  pooled = MatMul(weights, vectors)",
     "mean": "weights = LpNormalization<p=1>(mask)  pooled = MatMul(weights, vectors)",
     "mean_sqrt_len": "weights = LpNormalization<p=2>(mask)  pooled = MatMul(weights, vectors)",
-    "weightedmean": "ranks = Mul(counts, mask)  weights = LpNormalization<p=1>(ranks)  pooled = MatMul(weights, vectors)",
-    "max": "rows = Transpose<perm=[0,2,1]>(vectors)  penalty = Log(mask)  kept = Add(rows, penalty)  pooled = GlobalMaxPool(kept)",
+    "weightedmean": (
+        "ranks = Mul(counts, mask)  weights = LpNormalization<p=1>(ranks)  pooled ="
+        " MatMul(weights, vectors)"
+    ),
+    "max": (
+        "rows = Transpose<perm=[0,2,1]>(vectors)  penalty = Log(mask)  kept = Add(rows, penalty)"
+        "  pooled = GlobalMaxPool(kept)"
+    ),
 }
-"""Mode -> operators on `vectors` [N, T, D], `mask` [N, 1, T] and its running sum `counts`.  Hardmax marks the first largest value."""
+"""Mode -> operators on `vectors` [N, T, D], `mask` [N, 1, T] and its running sum `counts`.
+
+Hardmax marks the first largest value.
+"""
 
 
 def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.ModelProto, int]:
-    """The graph from the tokens' vectors and one of the network's inputs to the embedding, and the index of that input.
+    """The graph from the tokens' vectors and one of the network's inputs to the embedding, and the
+    index of that input.
 
-    That input is the attention mask.  Without a mask it is the first input, and all its tokens count.
+    That input is the attention mask. Without a mask it is the first input, and all its tokens
+    count.
     """
     mode, *normalise = pooling
     index = 0
@@ -38,6 +49,7 @@ def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.Mode
     if MASK in inputs:
         index = inputs.index(MASK)
         counted = "counted = Cast<to=1>(given)"
+
     text = f"""<ir_version: 8, opset_import: ["": 13]> pooling (float[?,?,?] tokens, int64[?,?] given) => (float[?,?] embedding) {{
         vectors = Cast<to=1>(tokens)
         {counted}
@@ -53,7 +65,8 @@ def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.Mode
 
 
 def append_pooling(graph: onnx.GraphProto, pooling: Sequence[str]) -> None:
-    """Add the output EMBEDDING, float32 [N, D], to a graph whose first output has the tokens' vectors [N, T, D].
+    """Add the output EMBEDDING, float32 [N, D], to a graph whose first output has the tokens'
+    vectors [N, T, D].
 
     `pooling`: a key of STEPS, followed by "Normalize" if the embedding gets the length 1.
     """
@@ -67,8 +80,13 @@ def append_pooling(graph: onnx.GraphProto, pooling: Sequence[str]) -> None:
     graph.output.extend(head.output)
 
 
-def pool_predictions(network: Untouched, pooling: Sequence[str], inputs: Sequence[str]) -> Untouched:
-    """The network with the extra output EMBEDDING; unchanged if `pooling` is empty.  `inputs`: the names of its inputs."""
+def pool_predictions(
+    network: Untouched, pooling: Sequence[str], inputs: Sequence[str]
+) -> Untouched:
+    """The network with the extra output EMBEDDING; unchanged if `pooling` is empty.
+
+    `inputs`: the names of its inputs.
+    """
     if not pooling:
         return network
     head, index = _make_head(pooling, inputs)

@@ -1,8 +1,9 @@
 """An ONNX graph with cuts, from which segments are extracted as models of their own.
 
-A cut is a list of tensors that separates the nodes before it from those after it.  With skip connections it has several tensors.  The
-nodes of a segment are found backwards from its outputs, up to its inputs and weights.  If this search reaches an input of the whole
-graph, the tensors do not separate it.
+A cut is a list of tensors that separates the nodes before it from those after it. With skip
+connections it has several tensors. The nodes of a segment are found backwards from its outputs, up
+to its inputs and weights. If this search reaches an input of the whole graph, the tensors do not
+separate it.
 """
 
 from __future__ import annotations
@@ -20,17 +21,18 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.basics import collect_values, collect_weights, list_reads
 
 IR_VERSION = 10
-"""ONNX IR version of the segments.  ONNX Runtime 1.18 and later can load it."""
+"""ONNX IR version of the segments. ONNX Runtime 1.18 and later can load it."""
 
 
 class StagedGraph:
     """The graph of one variant, with its cuts and exits.
 
-    `cuts[k]` has the names of the tensors at cut k, and `cuts[0]` the graph's inputs.  Exit e is after `exit_ends[e]` stages, and its
-    prediction has the tensors `exit_outputs[e]`.
+    `cuts[k]` has the names of the tensors at cut k, and `cuts[0]` the graph's inputs. Exit e is
+    after `exit_ends[e]` stages, and its prediction has the tensors `exit_outputs[e]`.
 
-    The model notes the shapes of a typical request.  `declared`: its inputs with the shapes that they may have, if a user's network
-    says so.  Segments then take all shapes that can follow from these.
+    The model notes the shapes of a typical request. `declared`: its inputs with the shapes that
+    they may have, if a user's network says so. Segments then take all shapes that can follow from
+    these.
     """
 
     def __init__(
@@ -48,18 +50,29 @@ class StagedGraph:
         self.declared = tuple(declared)
 
     def replace_model(self, model: onnx.ModelProto, renamed: Mapping[str, str]) -> StagedGraph:
-        """The same cuts and exits on another model.  `renamed`: the names that inner tensors have there, if they differ."""
+        """The same cuts and exits on another model.
+
+        `renamed`: the names that inner tensors have there, if they differ.
+        """
         cuts = [self.cuts[0], *([renamed.get(name, name) for name in cut] for cut in self.cuts[1:])]
         return StagedGraph(model, cuts, self.exit_outputs, self.exit_ends, self.declared)
 
     def drop_cuts(self, dropped: Collection[int]) -> StagedGraph:
-        """This graph without some of the cuts 1..S.  Raises InvalidModel if an exit needs one, or if none would remain."""
+        """This graph without some of the cuts 1..S. Raises InvalidModel if an exit needs one, or if
+        none would remain.
+        """
         kept = [cut for cut in range(self.num_stages + 1) if cut not in dropped]
         early = self.exit_ends[:-1]
         if not set(early).isdisjoint(dropped) or kept[-1] <= max(early, default=0):
-            raise InvalidModel(f"the partition points {sorted(dropped)} change the output, and an exit needs one of them")
+            raise InvalidModel(
+                f"the partition points {sorted(dropped)} change the output, and an exit needs one"
+                " of them"
+            )
+
         ends = [*map(kept.index, early), len(kept) - 1]
-        return StagedGraph(self.model, [self.cuts[cut] for cut in kept], self.exit_outputs, ends, self.declared)
+        return StagedGraph(
+            self.model, [self.cuts[cut] for cut in kept], self.exit_outputs, ends, self.declared
+        )
 
     @property
     def is_varying(self) -> bool:
@@ -91,7 +104,10 @@ class StagedGraph:
 
     def get_output_specs(self) -> tuple[tuple[TensorSpec, ...], ...]:
         """Shape and dtype of the tensors of each exit's prediction."""
-        return tuple(tuple(read_tensor_spec(self._values.get(name), name) for name in outputs) for outputs in self.exit_outputs)
+        return tuple(
+            tuple(read_tensor_spec(self._values.get(name), name) for name in outputs)
+            for outputs in self.exit_outputs
+        )
 
     def list_segments(self) -> list[tuple[int, int, int | None]]:
         """All segments (start, stop, exit) of this graph."""
@@ -104,7 +120,9 @@ class StagedGraph:
         nodes, weights = self._find_needed(inputs, outputs)
         return self._assemble(inputs, outputs, nodes, weights)
 
-    def _find_needed(self, inputs: Sequence[str], outputs: Sequence[str]) -> tuple[set[int], set[str]]:
+    def _find_needed(
+        self, inputs: Sequence[str], outputs: Sequence[str]
+    ) -> tuple[set[int], set[str]]:
         """Indices of the nodes and names of the weights between `inputs` and `outputs`."""
         nodes: set[int] = set()
         weights: set[str] = set()
@@ -114,6 +132,7 @@ class StagedGraph:
             name = stack.pop()
             if name in seen:
                 continue
+
             seen.add(name)
             if name in self._weights:
                 weights.add(name)
@@ -121,18 +140,25 @@ class StagedGraph:
                 nodes.add(self._producers[name])
                 stack.extend(list_reads(self.model.graph.node[self._producers[name]]))
             else:
-                raise InvalidModel(f"cut {list(inputs)} does not separate {list(outputs)} from the graph's input {name!r}")
+                raise InvalidModel(
+                    f"cut {list(inputs)} does not separate {list(outputs)} from the graph's input"
+                    f" {name!r}"
+                )
         return nodes, weights
 
-    def _assemble(self, inputs: Sequence[str], outputs: Sequence[str], nodes: set[int], weights: set[str]) -> onnx.ModelProto:
+    def _assemble(
+        self, inputs: Sequence[str], outputs: Sequence[str], nodes: set[int], weights: set[str]
+    ) -> onnx.ModelProto:
         body = [node for index, node in enumerate(self.model.graph.node) if index in nodes]
         out_values = []
         for name in outputs:
             value = deepcopy(self._infer_allowed(name))
-            if name in inputs:  # a skip connection past this segment; ONNX needs a node between input and output
+            # A skip connection past this segment; ONNX needs a node between input and output.
+            if name in inputs:
                 value.name = f"{name}_passed"
                 body.append(helper.make_node("Identity", [name], [value.name]))
             out_values.append(value)
+
         graph = helper.make_graph(
             body,
             "segment",
@@ -141,32 +167,42 @@ class StagedGraph:
             initializer=[weight for name, weight in self._weights.items() if name in weights],
         )
         _strip(graph)
-        model = helper.make_model(graph, opset_imports=list(self.model.opset_import), producer_name="drlctl")
+        model = helper.make_model(
+            graph, opset_imports=list(self.model.opset_import), producer_name="drlctl"
+        )
         model.ir_version = min(self.model.ir_version, IR_VERSION)
         check_well_formed(model)
         return model
 
     def _infer_allowed(self, name: str) -> onnx.ValueInfoProto:
-        """The type of a tensor for all requests.  Lengths that ONNX cannot infer are variable."""
+        """The type of a tensor for all requests. Lengths that ONNX cannot infer are variable."""
         typical = self._values[name]
         if not self.declared:
             return typical
+
         kind = typical.type.tensor_type
         inferred = self._inferred.get(name, onnx.ValueInfoProto()).type.tensor_type
         if not inferred.HasField("shape") and self._ranks_can_vary:
             return helper.make_tensor_value_info(name, kind.elem_type, None)
+
         shape = [one.dim_value if one.HasField("dim_value") else None for one in inferred.shape.dim]
         extents = [one.dim_value for one in kind.shape.dim]
         # An inferred shape that contradicts the typical request is not trusted.
-        if len(shape) != len(extents) or any(one not in (None, other) for one, other in zip(shape, extents, strict=True)):
+        if len(shape) != len(extents) or any(
+            one not in (None, other) for one, other in zip(shape, extents, strict=True)
+        ):
             shape = [None] * len(extents)
         return helper.make_tensor_value_info(name, kind.elem_type, shape)
 
     @cached_property
     def _ranks_can_vary(self) -> bool:
         """Whether a tensor can have another number of axes for another input."""
-        has_loose_input = any(not value.type.tensor_type.HasField("shape") for value in self.declared)
-        return has_loose_input or any(node.op_type in ("If", "Loop", "Squeeze") for node in self.model.graph.node)
+        has_loose_input = any(
+            not value.type.tensor_type.HasField("shape") for value in self.declared
+        )
+        return has_loose_input or any(
+            node.op_type in ("If", "Loop", "Squeeze") for node in self.model.graph.node
+        )
 
     @cached_property
     def _inferred(self) -> dict[str, onnx.ValueInfoProto]:
@@ -178,7 +214,9 @@ class StagedGraph:
 
     @cached_property
     def _producers(self) -> dict[str, int]:
-        return {name: index for index, node in enumerate(self.model.graph.node) for name in node.output}
+        return {
+            name: index for index, node in enumerate(self.model.graph.node) for name in node.output
+        }
 
     @cached_property
     def _weights(self) -> dict[str, onnx.TensorProto]:
@@ -190,8 +228,12 @@ class StagedGraph:
 
 
 def list_all_segments(exit_ends: Sequence[int]) -> list[tuple[int, int, int | None]]:
-    """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e] with the head of exit e."""
-    bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, exit_ends[-1] + 1) for i in range(j)]
+    """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e]
+    with the head of exit e.
+    """
+    bodies: list[tuple[int, int, int | None]] = [
+        (i, j, None) for j in range(1, exit_ends[-1] + 1) for i in range(j)
+    ]
     return bodies + [(i, end, exit) for exit, end in enumerate(exit_ends) for i in range(end + 1)]
 
 
@@ -202,27 +244,47 @@ def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
 
 
 def _strip(graph: onnx.GraphProto) -> None:
-    """Remove the exporter's metadata, such as stack traces, which would be most of a segment without weights."""
+    """Remove the exporter's metadata, such as stack traces, which would be most of a segment
+    without weights.
+    """
     for node in graph.node:
         node.ClearField("metadata_props")
         node.ClearField("doc_string")
 
 
 def check_well_formed(model: onnx.ModelProto) -> None:
-    """Raise onnx's ValidationError unless the model is valid.  External weights count as inputs, because onnx would open their files."""
+    """Raise onnx's ValidationError unless the model is valid.
+
+    External weights count as inputs, because onnx would open their files.
+    """
     checked = deepcopy(model)
-    weights = [tensor for tensor in model.graph.initializer if tensor.data_location == onnx.TensorProto.EXTERNAL]
-    kept = [tensor for tensor in model.graph.initializer if tensor.data_location != onnx.TensorProto.EXTERNAL]
+    weights = [
+        tensor
+        for tensor in model.graph.initializer
+        if tensor.data_location == onnx.TensorProto.EXTERNAL
+    ]
+    kept = [
+        tensor
+        for tensor in model.graph.initializer
+        if tensor.data_location != onnx.TensorProto.EXTERNAL
+    ]
     del checked.graph.initializer[:]
     checked.graph.initializer.extend(kept)
-    checked.graph.input.extend(helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims) for tensor in weights)
+    checked.graph.input.extend(
+        helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims)
+        for tensor in weights
+    )
     for value in (*checked.graph.input, *checked.graph.output):
-        value.type.tensor_type.shape.SetInParent()  # the checker requires a shape, but ONNX Runtime does not
+        # The checker requires a shape, but ONNX Runtime does not.
+        value.type.tensor_type.shape.SetInParent()
     onnx.checker.check_model(checked)
 
 
 def read_tensor_spec(value: onnx.ValueInfoProto | None, name: str) -> TensorSpec:
-    """Shape and dtype of a typed ONNX value.  Raises InvalidModel if the shape is not fixed, or if nodes cannot send the dtype."""
+    """Shape and dtype of a typed ONNX value.
+
+    Raises InvalidModel if the shape is not fixed, or if nodes cannot send the dtype.
+    """
     if value is None or not value.type.tensor_type.HasField("shape"):
         raise InvalidModel(f"tensor {name!r} has no known shape")
     kind = value.type.tensor_type
@@ -230,6 +292,7 @@ def read_tensor_spec(value: onnx.ValueInfoProto | None, name: str) -> TensorSpec
     dtype = helper.tensor_dtype_to_np_dtype(kind.elem_type).name
     if not has_fixed_shape(value):
         raise InvalidModel(f"tensor {name!r} has no fixed shape, but {shape}")
+
     try:
         return msgspec.convert({"shape": shape, "dtype": dtype}, TensorSpec)
     except msgspec.ValidationError as exc:

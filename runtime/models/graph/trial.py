@@ -26,7 +26,9 @@ FATAL = 4
 """Highest severity of ONNX Runtime's log messages."""
 
 
-def open_trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True) -> ort.InferenceSession:
+def open_trial_session(
+    model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True
+) -> ort.InferenceSession:
     """A session with one thread that logs no errors, because the caller handles them.
 
     Raises ONNX Runtime's own exceptions, whose only common base is Exception.
@@ -34,22 +36,39 @@ def open_trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *,
     options = ort.SessionOptions()
     options.intra_op_num_threads = 1
     options.log_severity_level = FATAL
-    options.add_session_config_entry("session.model_external_initializers_file_folder_path", os.devnull)  # a graph may name no file
+
+    # A graph may name no file.
+    options.add_session_config_entry(
+        "session.model_external_initializers_file_folder_path", os.devnull
+    )
     if not optimised:
         options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
-    outside = [tensor.name for tensor in model.graph.initializer if tensor.data_location == onnx.TensorProto.EXTERNAL]
-    options.add_external_initializers(outside, [ort.OrtValue.ortvalue_from_numpy(weights[name]) for name in outside])
-    return ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"], enable_fallback=0)
+
+    outside = [
+        tensor.name
+        for tensor in model.graph.initializer
+        if tensor.data_location == onnx.TensorProto.EXTERNAL
+    ]
+    options.add_external_initializers(
+        outside, [ort.OrtValue.ortvalue_from_numpy(weights[name]) for name in outside]
+    )
+    return ort.InferenceSession(
+        model.SerializeToString(), options, providers=["CPUExecutionProvider"], enable_fallback=0
+    )
 
 
 # ----------------------------------------------------------------
-# Values of inner tensors.  Those of a detector for images of 640x640 need gigabytes, so they are computed in groups.
+# Values of inner tensors. Those of a detector for images of 640x640 need gigabytes, so they are
+# computed in groups.
 
 MAX_GROUP_BYTES = 2**27
 
 
-def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]) -> Iterator[dict[str, np.ndarray]]:
-    """The values of the named tensors of a graph with inferred shapes, a group of tensors for one example at a time.
+def observe(
+    model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]
+) -> Iterator[dict[str, np.ndarray]]:
+    """The values of the named tensors of a graph with inferred shapes, a group of tensors for one
+    example at a time.
 
     Errors as for `open_trial_session`.
     """
@@ -62,7 +81,14 @@ def observe(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inp
         session = open_trial_session(opened)
         wanted = [value.name for value in group]
         for example in examples:
-            yield dict(zip(wanted, session.run(wanted, dict(zip(inputs, example, strict=True))), strict=True))
+            yield dict(
+                zip(
+                    wanted,
+                    session.run(wanted, dict(zip(inputs, example, strict=True))),
+                    strict=True,
+                )
+            )
+
     for example in examples:
         yield {name: value for name, value in zip(inputs, example, strict=True) if name in names}
 
@@ -73,12 +99,16 @@ def _split_groups(values: Sequence[onnx.ValueInfoProto]) -> Iterator[list[onnx.V
     size = 0
     for value in values:
         kind = value.type.tensor_type
-        num_bytes = math.prod(extent.dim_value for extent in kind.shape.dim) * helper.tensor_dtype_to_np_dtype(kind.elem_type).itemsize
+        num_bytes = (
+            math.prod(extent.dim_value for extent in kind.shape.dim)
+            * helper.tensor_dtype_to_np_dtype(kind.elem_type).itemsize
+        )
         if group and size + num_bytes > MAX_GROUP_BYTES:
             yield group
             group = []
             size = 0
         group.append(value)
         size += num_bytes
+
     if group:
         yield group

@@ -1,1 +1,4 @@
-"""PyTorch networks: training, early exits, compression, and the export to ONNX.  Needs the `train` extra."""
+"""PyTorch networks: training, early exits, compression, and the export to ONNX.
+
+Needs the `train` extra.
+"""

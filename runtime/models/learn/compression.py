@@ -1,7 +1,8 @@
-"""Derive new forms of a trained network: smaller ones, one that is robust against lossy codecs, and one with a narrow layer.
+"""Derive new forms of a trained network: smaller ones, one that is robust against lossy codecs, and
+one with a narrow layer.
 
-A network gets smaller by lower resolution, pruning or distillation, with the original network as its teacher.
-The input, the number of exits and the classes stay the same.
+A network gets smaller by lower resolution, pruning or distillation, with the original network as
+its teacher. The input, the number of exits and the classes stay the same.
 """
 
 from __future__ import annotations
@@ -63,25 +64,36 @@ def lowres(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
     try:
         network.eval()(trained.example)
     except RuntimeError as exc:
-        raise InvalidConfig(f"{type(trained.network).__name__} does not work at half the resolution: {exc}") from exc
+        raise InvalidConfig(
+            f"{type(trained.network).__name__} does not work at half the resolution: {exc}"
+        ) from exc
     _fine_tune(network, trained, progress)
     return network
 
 
-def pruned(trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.5) -> nn.Module:
-    """A fine-tuned copy of the network without its least important channels.  It has at most `flops_share` of the FLOPs."""
+def pruned(
+    trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.5
+) -> nn.Module:
+    """A fine-tuned copy of the network without its least important channels.
+
+    It has at most `flops_share` of the FLOPs.
+    """
     network = prune(trained.network, trained.example, flops_share=flops_share)
     _fine_tune(network, trained, progress)
     return network
 
 
 def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
-    """The network fine-tuned on images that went through lossy codecs.  Frozen layers stay frozen.
+    """The network fine-tuned on images that went through lossy codecs. Frozen layers stay frozen.
 
     Raises InvalidConfig if the input is no image.
     """
     if not is_image(tuple(trained.example.shape), trained.train.images.dtype.name):
-        raise InvalidConfig(f"a robust variant needs images, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}")
+        raise InvalidConfig(
+            "a robust variant needs images, uint8 [1, C, H, W], and the input has the shape"
+            f" {list(trained.example.shape)}"
+        )
+
     network = copy.deepcopy(trained.network)
     with use_seed(trained.fit.seed):
         train_network(
@@ -107,21 +119,31 @@ def narrow(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
 
 
 CODECS = ("identity", "webp1", "webp1", "webp5", "webp30", "jpeg10", "jpeg20", "jpeg50")
-"""Codecs for the training of a robust variant.  All entries are equally likely.  Most have a low quality, because that is harder."""
+"""Codecs for the training of a robust variant.
+
+All entries are equally likely. Most have a low quality, because that is harder.
+"""
 
 
 def recompress(generator: torch.Generator, images: torch.Tensor) -> torch.Tensor:
     """Encode and decode each image, uint8 [N, C, H, W], with a codec out of CODECS.
 
-    The generator chooses the codec.  It must not be torch's global one, because the training draws from that in another thread.
+    The generator chooses the codec. It must not be torch's global one, because the training draws
+    from that in another thread.
     """
     chosen = torch.randint(len(CODECS), (len(images),), generator=generator).tolist()
-    decoded = [unpack(pack([image[None]], CODECS[number])).tensors[0] for image, number in zip(images.numpy(), chosen, strict=True)]
+    decoded = [
+        unpack(pack([image[None]], CODECS[number])).tensors[0]
+        for image, number in zip(images.numpy(), chosen, strict=True)
+    ]
     return torch.from_numpy(np.concatenate(decoded))
 
 
-def slim(trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.25) -> nn.Module:
-    """The widest network of the same factory with at most `flops_share` of the FLOPs, trained from scratch by distillation.
+def slim(
+    trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.25
+) -> nn.Module:
+    """The widest network of the same factory with at most `flops_share` of the FLOPs, trained from
+    scratch by distillation.
 
     Raises InvalidConfig if even the narrowest network has more.
     """
@@ -132,10 +154,18 @@ def slim(trained: TrainedNetwork, progress: Progress | None = None, *, flops_sha
         if count_flops(network, trained.example) <= target:
             _teach(network, trained, trained.fit, progress)
             return network
-    raise InvalidConfig(f"no width of the factory has at most {flops_share:.0%} of the FLOPs; give a larger share")
+    raise InvalidConfig(
+        f"no width of the factory has at most {flops_share:.0%} of the FLOPs; give a larger share"
+    )
 
 
-FORMS: dict[str, Callable[..., nn.Module]] = {"robust": robust, "narrow": narrow, "lowres": lowres, "pruned": pruned, "slim": slim}
+FORMS: dict[str, Callable[..., nn.Module]] = {
+    "robust": robust,
+    "narrow": narrow,
+    "lowres": lowres,
+    "pruned": pruned,
+    "slim": slim,
+}
 
 
 def _fine_tune(network: nn.Module, trained: TrainedNetwork, progress: Progress | None) -> None:
@@ -148,6 +178,15 @@ def _make_tuning_spec(fit: FitSpec) -> FitSpec:
     return replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
 
 
-def _teach(network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None) -> None:
+def _teach(
+    network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None
+) -> None:
     with use_seed(spec.seed):
-        train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=trained.network, progress=progress)
+        train_network(
+            network,
+            trained.train,
+            spec,
+            exit_weights=trained.exit_weights,
+            teacher=trained.network,
+            progress=progress,
+        )

@@ -1,8 +1,9 @@
 """Number of parameters and floating-point operations (FLOPs) of a torch network.
 
-FLOPs are counted for convolutions, linear layers and matrix products (2 per multiply-accumulate), for the matrix products of LSTM layers,
-and for batch normalisation (2 per value, because it is a scale and a shift at inference).  Element-wise operators, pooling and biases do
-not count.  torch's `FlopCounterMode` counts all but LSTM layers and batch normalisation.
+FLOPs are counted for convolutions, linear layers and matrix products (2 per multiply-accumulate),
+for the matrix products of LSTM layers, and for batch normalisation (2 per value, because it is a
+scale and a shift at inference). Element-wise operators, pooling and biases do not count. torch's
+`FlopCounterMode` counts all but LSTM layers and batch normalisation.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ Shape = Sequence[int]
 
 
 def count_parameters(network: nn.Module) -> int:
-    """Number of values in all parameters, also frozen ones, but without the running statistics of batch normalisation."""
+    """Number of values in all parameters, also frozen ones, but without the running statistics of
+    batch normalisation.
+    """
     return sum(parameter.numel() for parameter in network.parameters())
 
 
@@ -47,7 +50,11 @@ def _count_batch_norm_flops(values: Shape, *others: Any, **more: Any) -> int:
     return 2 * torch.Size(values).numel()
 
 
-def _count_lstm_flops(inputs: Shape, input_weights: Shape, hidden_weights: Shape, *others: Any, **more: Any) -> int:
-    """FLOPs for inputs [T, N, I] and weights [4H, I] and [4H, H]: both products for each step of each sequence."""
+def _count_lstm_flops(
+    inputs: Shape, input_weights: Shape, hidden_weights: Shape, *others: Any, **more: Any
+) -> int:
+    """FLOPs for inputs [T, N, I] and weights [4H, I] and [4H, H]: both products for each step of
+    each sequence.
+    """
     steps = inputs[0] * inputs[1]
     return 2 * steps * (torch.Size(input_weights).numel() + torch.Size(hidden_weights).numel())

@@ -1,13 +1,14 @@
 """Add early exits to a network without changing its code.
 
-The network is traced to a graph of operators.  A tensor is live after an operator if it is computed and still needed.  A classifier can
-branch off where exactly one tensor is live:
+The network is traced to a graph of operators. A tensor is live after an operator if it is computed
+and still needed. A classifier can branch off where exactly one tensor is live:
 
     x -> conv a -> relu b -> conv c -> add d -> conv e -> fc f       live after a: {a}, b: {b}, c: {b, c}, d: {d}, e: {e}
                        \\_______________/                              places: b, d
 
-Of several places without weights between them, only the last one counts, so that the activation is included (b and not a).  At least two
-layers with weights must follow, else the exit would be as deep as the network's own classifier (so e is no place).
+Of several places without weights between them, only the last one counts, so that the activation is
+included (b and not a). At least two layers with weights must follow, else the exit would be as deep
+as the network's own classifier (so e is no place).
 Source: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016.
 """
 
@@ -53,21 +54,31 @@ class ExitHead(nn.Module):
         return self.classify(x.mean(self.pooled) if self.pooled else x)
 
 
-def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 0) -> fx.GraphModule:
-    """Add `count` early exits, spread evenly over the FLOPs.  The result returns a list of logits, and shares the module's weights.
+def add_exits(
+    module: nn.Module, example: torch.Tensor, count: int, seed: int = 0
+) -> fx.GraphModule:
+    """Add `count` early exits, spread evenly over the FLOPs.
+
+    The result returns a list of logits, and shares the module's weights.
 
     `seed` initialises the weights of the new classifiers, which still need training.
-    Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits [N, num_classes], or has too few places.
+    Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits
+    [N, num_classes], or has too few places.
     """
     traced, run = _trace(module, example)
     places = _list_places(traced.graph, run)
-    chosen = [places[index] for index in spread([place.compute_fraction for place in places], count)]
+    chosen = [
+        places[index] for index in spread([place.compute_fraction for place in places], count)
+    ]
     logits = []
     with use_seed(seed):
         for number, place in enumerate(chosen):
-            traced.add_submodule(f"exit_head_{number}", mark_new(ExitHead(place.shape, run.num_classes)))
+            traced.add_submodule(
+                f"exit_head_{number}", mark_new(ExitHead(place.shape, run.num_classes))
+            )
             with traced.graph.inserting_after(place.node):
                 logits.append(traced.graph.call_module(f"exit_head_{number}", (place.node,)))
+
     output = traced.graph.output_node()
     output.args = ([*logits, output.args[0]],)
     traced.recompile()
@@ -84,7 +95,7 @@ class _Run(fx.Interpreter):
         self.num_classes = 0
 
     def run_node(self, n: fx.Node) -> Any:
-        """Run one operator.  Weights are not recorded as tensors."""
+        """Run one operator. Weights are not recorded as tensors."""
         with make_flop_counter(batch_norm=False) as counter:
             result = super().run_node(n)
         self.flops[n] = counter.get_total_flops()
@@ -100,9 +111,14 @@ def _trace(module: nn.Module, example: torch.Tensor) -> tuple[fx.GraphModule, _R
     traced.eval()
     with torch.no_grad():
         logits = run.run(example)
+
     traced.train(training)
     if not isinstance(logits, torch.Tensor) or logits.dim() != 2:
-        raise InvalidConfig(f"{type(module).__name__} must return one tensor of logits [N, num_classes] to be given exits")
+        raise InvalidConfig(
+            f"{type(module).__name__} must return one tensor of logits [N, num_classes] to be given"
+            " exits"
+        )
+
     run.num_classes = logits.shape[1]
     return traced, run
 
@@ -117,11 +133,26 @@ def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
     alone = []
     for index, node in enumerate(nodes):
         done += run.flops[node]
-        # This node's tensor joins the live ones, if it has one.  Those without a later reader leave.
+        # This node's tensor joins the live ones, if it has one. Those without a later reader leave.
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
         num_later_layers = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
-        if live == {node} and done > 0 and num_later_layers > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
-            alone.append(ExitPlace(node=node, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
-    # Of the places with the same FLOPs before them, take the last one with feature maps, or else the last one.
+        if (
+            live == {node}
+            and done > 0
+            and num_later_layers > 1
+            and run.tensors[node].dim() >= 2
+            and run.tensors[node].is_floating_point()
+        ):
+            alone.append(
+                ExitPlace(
+                    node=node, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)
+                )
+            )
+
+    # Of the places with the same FLOPs before them, take the last one with feature maps, or else
+    # the last one.
     groups = groupby(alone, key=lambda place: place.compute_fraction)
-    return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]
+    return [
+        max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1]
+        for _, group in groups
+    ]

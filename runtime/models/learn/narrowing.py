@@ -1,8 +1,10 @@
-"""Insert a narrow (bottleneck) layer into a network, so that the input image is hard to reconstruct from the features behind it.
+"""Insert a narrow (bottleneck) layer into a network, so that the input image is hard to reconstruct
+from the features behind it.
 
     first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
 
-The cut is at the narrowest place, so that a device sends little.  `drlctl profile --privacy` measures what an attacker can rebuild.
+The cut is at the narrowest place, so that a device sends little. `drlctl profile --privacy`
+measures what an attacker can rebuild.
 """
 
 from __future__ import annotations
@@ -22,7 +24,9 @@ NUM_NARROW = 64
 
 
 class NarrowLayer(nn.Module):
-    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution, and makes maps of the same shape from them."""
+    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution, and makes maps
+    of the same shape from them.
+    """
 
     def __init__(self, num_channels: int) -> None:
         super().__init__()
@@ -38,22 +42,35 @@ class NarrowLayer(nn.Module):
 
 
 def add_narrow_layer(network: nn.Module) -> nn.Module:
-    """A copy of the network with a narrow layer before its first early exit.  The layers behind it are trained with it.
+    """A copy of the network with a narrow layer before its first early exit.
 
-    Raises InvalidConfig for a network without early exits from `add_exits`, or if the first one is not at feature maps.
+    The layers behind it are trained with it.
+
+    Raises InvalidConfig for a network without early exits from `add_exits`, or if the first one is
+    not at feature maps.
     """
-    heads = {name: layer for name, layer in network.named_modules() if isinstance(layer, ExitHead) and layer.pooled}
+    heads = {
+        name: layer
+        for name, layer in network.named_modules()
+        if isinstance(layer, ExitHead) and layer.pooled
+    }
     if not isinstance(network, fx.GraphModule) or not heads:
-        raise InvalidConfig("a narrow variant needs feature maps at an early exit; build the model with --exits 1 or more")
+        raise InvalidConfig(
+            "a narrow variant needs feature maps at an early exit; build the model with --exits 1"
+            " or more"
+        )
+
     narrowed: fx.GraphModule = copy.deepcopy(network)
     name, head = next(iter(heads.items()))
     (maps,) = next(iter(narrowed.graph.find_nodes(op="call_module", target=name))).all_input_nodes
     narrowed.add_submodule("narrow", mark_new(NarrowLayer(head.classify.in_features)))
     with narrowed.graph.inserting_after(maps):
         narrow = narrowed.graph.call_module("narrow", (maps,))
+
     maps.replace_all_uses_with(narrow, delete_user_cb=lambda user: user is not narrow)
     for node in list(narrowed.graph.nodes)[list(narrowed.graph.nodes).index(narrow) :]:
         if node.op == "call_module":
             narrowed.get_submodule(str(node.target)).requires_grad_(True)
+
     narrowed.recompile()
     return narrowed

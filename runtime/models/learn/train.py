@@ -1,10 +1,13 @@
 """Training of networks with several exits, from scratch, by distillation, or as fine-tuning.
 
-    loss = sum over exits e of  w_e [(1 - a) CE(z_e, y) + a T^2 KL(softmax(t / T) || softmax(z_e / T))]
+    loss = sum over exits e of  w_e [(1 - a) CE(z_e, y) + a T^2 KL(softmax(t / T) || softmax(z_e /
+                                T))]
 
-z_e are the exit's logits, y is the label, t are the teacher's last logits, T is the temperature, and a the teacher's share (0 without one).
-Sources: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.B (sum over exits); Hinton, Vinyals, Dean, "Distilling the
-Knowledge in a Neural Network", arXiv:1503.02531, section 2 (distillation).
+z_e are the exit's logits, y is the label, t are the teacher's last logits, T is the temperature,
+and a the teacher's share (0 without one).
+Sources: Teerapittayanon, McDanel, Kung, "BranchyNet", ICPR 2016, section III.B (sum over exits);
+Hinton, Vinyals, Dean, "Distilling the Knowledge in a Neural Network", arXiv:1503.02531, section 2
+(distillation).
 """
 
 from __future__ import annotations
@@ -38,11 +41,13 @@ TRAINING_SIDE = 5 / 7
 MIN_PART = 0.4
 """Smallest side of a random crop, as a share of the photograph's side."""
 MAX_BRIGHTNESS, MAX_CONTRAST = 20.0, 0.2
-"""Largest random change of a photograph's brightness (on the scale 0..255) and of its contrast (as a share)."""
+"""Largest random change of a photograph's brightness (on the scale 0..255) and of its contrast (as
+a share).
+"""
 TEMPERATURE = 4.0
-"""Divisor of the logits in distillation.  A higher one gives the wrong classes more influence."""
+"""Divisor of the logits in distillation. A higher one gives the wrong classes more influence."""
 TEACHER_SHARE = 0.7
-"""Share of the distillation in the loss.  The labels have the rest."""
+"""Share of the distillation in the loss. The labels have the rest."""
 
 
 def train_network(
@@ -55,41 +60,60 @@ def train_network(
     distort: Distortion | None = None,
     progress: Progress | None = None,
 ) -> None:
-    """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
+    """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of
+    logits [N, num_classes], one per exit.
 
-    It draws from torch's random generator, so call it inside `use_seed`.  On CPUs, it is faster in the channels-last memory format.
-    `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the images of each batch after the augmentation.
+    It draws from torch's random generator, so call it inside `use_seed`. On CPUs, it is faster in
+    the channels-last memory format.
+    `exit_weights`: weights of the exits' losses, by default 1. `distort`: applied to the images of
+    each batch after the augmentation.
     `teacher`: a network of the same kind, from whose last exit all exits learn.
     `progress`: called with the completed share after each batch.
-    Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
+    Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one
+    batch.
     """
     images = torch.from_numpy(train.array[:, 0])
     labels = torch.from_numpy(train.labels)
     num_batches = len(labels) // spec.batch_size
     if num_batches < 1:
-        raise InvalidConfig(f"{len(labels)} training examples do not fill one batch of {spec.batch_size}")
+        raise InvalidConfig(
+            f"{len(labels)} training examples do not fill one batch of {spec.batch_size}"
+        )
     height, width = _choose_training_size(whole, images) if spec.photographs else images.shape[2:]
     if spec.photographs:
         change = partial(_crop_randomly, size=(height, width))
     else:
         change = partial(_shift, limit=spec.max_shift_pixels)
-    frozen, network = split_frozen(whole, images[:1, :, :height, :width])  # `network` shares its parameters with `whole`
+    # `network` shares its parameters with `whole`.
+    frozen, network = split_frozen(whole, images[:1, :, :height, :width])
     groups = group_parameters(network, spec.learning_rate, spec.new_layers_factor)
     optimiser = torch.optim.AdamW(groups)
     num_steps = spec.epochs * num_batches
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps)
+    schedule = torch.optim.lr_scheduler.OneCycleLR(
+        optimiser, max_lr=[group["lr"] for group in groups], total_steps=num_steps
+    )
 
     def prepare(batch: torch.Tensor) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
         changed = batch if distort is None else distort(batch)
         return changed, frozen(changed)
 
     set_training_mode(network)
-    # Both are lazy.  `order` gives the indices [batches, batch size] of each epoch, and `jobs` each batch's indices and images.
-    order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
-    jobs = ((index, _mirror(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
+    # Both are lazy. `order` gives the indices [batches, batch size] of each epoch, and `jobs` each
+    # batch's indices and images.
+    order = (
+        torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1)
+        for _ in range(spec.epochs)
+    )
+    jobs = (
+        (index, _mirror(change(images[index])) if spec.flip else change(images[index]))
+        for indices in order
+        for index in indices
+    )
     for step, (index, (batch, features)) in enumerate(_prefetch(prepare, jobs), start=1):
         optimiser.zero_grad()
-        loss = compute_loss(network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features)
+        loss = compute_loss(
+            network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features
+        )
         torch.autograd.backward(loss)
         optimiser.step()
         schedule.step()
@@ -107,18 +131,28 @@ def compute_loss(
     label_smoothing: float = 0.0,
     features: Sequence[torch.Tensor] = (),
 ) -> torch.Tensor:
-    """The loss of one batch: the weighted sum of the exits' losses, with distillation if there is a teacher.
+    """The loss of one batch: the weighted sum of the exits' losses, with distillation if there is a
+    teacher.
 
-    `network` returns logits [N, num_classes], or a list with the logits of each exit.  `features` are the outputs of frozen layers, which
-    it takes as further arguments.  Raises InvalidConfig unless there is one weight per exit.
+    `network` returns logits [N, num_classes], or a list with the logits of each exit. `features`
+    are the outputs of frozen layers, which it takes as further arguments. Raises InvalidConfig
+    unless there is one weight per exit.
     """
     output = network(batch, *features)
-    losses = _compute_losses([output] if isinstance(output, torch.Tensor) else output, batch, labels, teacher, label_smoothing)
+    losses = _compute_losses(
+        [output] if isinstance(output, torch.Tensor) else output,
+        batch,
+        labels,
+        teacher,
+        label_smoothing,
+    )
     return losses @ _make_weights(exit_weights, len(losses)).to(losses.device)
 
 
 def set_training_mode(network: nn.Module) -> None:
-    """Set training mode, except for modules with only frozen parameters, so that their running statistics do not change."""
+    """Set training mode, except for modules with only frozen parameters, so that their running
+    statistics do not change.
+    """
     network.train()
     for module in network.modules():
         parameters = list(module.parameters())
@@ -128,7 +162,10 @@ def set_training_mode(network: nn.Module) -> None:
 
 @contextmanager
 def use_one_thread() -> Iterator[None]:
-    """Limit torch to one thread.  On two cores, two processes with two threads each would be five times slower."""
+    """Limit torch to one thread.
+
+    On two cores, two processes with two threads each would be five times slower.
+    """
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -137,8 +174,13 @@ def use_one_thread() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def _prefetch(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> Iterator[tuple[torch.Tensor, T]]:
-    """Yield (key, prepared batch) for each (key, batch).  Another thread prepares the next batch while the caller uses the current one."""
+def _prefetch(
+    prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]
+) -> Iterator[tuple[torch.Tensor, T]]:
+    """Yield (key, prepared batch) for each (key, batch).
+
+    Another thread prepares the next batch while the caller uses the current one.
+    """
     with ThreadPoolExecutor(1, initializer=torch.set_num_threads, initargs=(1,)) as helper:
         waiting: tuple[torch.Tensor, Future[T]] | None = None
         for key, batch in jobs:
@@ -151,7 +193,9 @@ def _prefetch(prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.T
 
 
 def _choose_training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
-    """Height and width at which photographs [N, C, H, W] are trained: scaled by TRAINING_SIDE, unless the network needs the full size."""
+    """Height and width at which photographs [N, C, H, W] are trained: scaled by TRAINING_SIDE,
+    unless the network needs the full size.
+    """
     height, width = (round(side * TRAINING_SIDE) for side in images.shape[2:])
     try:
         with torch.no_grad():
@@ -162,17 +206,30 @@ def _choose_training_size(network: nn.Module, images: torch.Tensor) -> tuple[int
 
 
 def _compute_losses(
-    logits: list[torch.Tensor], batch: torch.Tensor, labels: torch.Tensor, teacher: nn.Module | None, label_smoothing: float
+    logits: list[torch.Tensor],
+    batch: torch.Tensor,
+    labels: torch.Tensor,
+    teacher: nn.Module | None,
+    label_smoothing: float,
 ) -> torch.Tensor:
     """Loss of each exit, [E]."""
-    losses = torch.stack([functional.cross_entropy(branch, labels, label_smoothing=label_smoothing) for branch in logits])
+    losses = torch.stack(
+        [
+            functional.cross_entropy(branch, labels, label_smoothing=label_smoothing)
+            for branch in logits
+        ]
+    )
     if teacher is None:
         return losses
+
     with torch.no_grad():
         teacher_log_p = functional.log_softmax(teacher.eval()(batch)[-1] / TEMPERATURE, dim=1)
     student_log_p = [functional.log_softmax(branch / TEMPERATURE, dim=1) for branch in logits]
     distillation = torch.stack(
-        [functional.kl_div(branch, teacher_log_p, reduction="batchmean", log_target=True) for branch in student_log_p]
+        [
+            functional.kl_div(branch, teacher_log_p, reduction="batchmean", log_target=True)
+            for branch in student_log_p
+        ]
     )
     return (1 - TEACHER_SHARE) * losses + TEACHER_SHARE * TEMPERATURE**2 * distillation
 
@@ -191,7 +248,12 @@ def _shift(images: torch.Tensor, limit: int) -> torch.Tensor:
     height, width = images.shape[2:]
     padded = functional.pad(images, (limit, limit, limit, limit))
     offsets = torch.randint(0, 2 * limit + 1, (len(images), 2)).tolist()
-    return torch.stack([image[:, y : y + height, x : x + width] for image, (y, x) in zip(padded, offsets, strict=True)])
+    return torch.stack(
+        [
+            image[:, y : y + height, x : x + width]
+            for image, (y, x) in zip(padded, offsets, strict=True)
+        ]
+    )
 
 
 def _mirror(images: torch.Tensor) -> torch.Tensor:
@@ -201,23 +263,36 @@ def _mirror(images: torch.Tensor) -> torch.Tensor:
 
 
 def _crop_randomly(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
-    """A random part of each image uint8 [N, C, H, W], resized to `size`, with random brightness and contrast."""
+    """A random part of each image uint8 [N, C, H, W], resized to `size`, with random brightness and
+    contrast.
+    """
     parts = []
     for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):
-        height, width = (round(side * (MIN_PART + share * (1 - MIN_PART))) for side in image.shape[1:])
+        height, width = (
+            round(side * (MIN_PART + share * (1 - MIN_PART))) for side in image.shape[1:]
+        )
         y = round(top * (image.shape[1] - height))
         x = round(left * (image.shape[2] - width))
         part = image[None, :, y : y + height, x : x + width].to(torch.float32)
         parts.append(functional.interpolate(part, list(size), mode="bilinear", antialias=True))
+
     values = torch.cat(parts)
-    contrast, brightness = (torch.empty(len(images), 1, 1, 1).uniform_(-each, each) for each in (MAX_CONTRAST, MAX_BRIGHTNESS))
+    contrast, brightness = (
+        torch.empty(len(images), 1, 1, 1).uniform_(-each, each)
+        for each in (MAX_CONTRAST, MAX_BRIGHTNESS)
+    )
     mean = values.mean((1, 2, 3), keepdim=True)
-    return (mean + (1 + contrast) * (values - mean) + brightness).round().clamp(0, WHITE).to(images.dtype)
+    return (
+        (mean + (1 + contrast) * (values - mean) + brightness)
+        .round()
+        .clamp(0, WHITE)
+        .to(images.dtype)
+    )
 
 
 @contextmanager
 def use_seed(seed: int) -> Iterator[None]:
-    """Seed torch's random generator and use one thread.  Both are restored afterwards."""
+    """Seed torch's random generator and use one thread. Both are restored afterwards."""
     with use_one_thread(), torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         yield

@@ -6,9 +6,11 @@ from torch import nn
 
 
 def scale_channels(channels: int, width: float, multiple: int = 8) -> int:
-    """Channels times the width multiplier, rounded to a positive multiple of `multiple` and not more than 10 % down.
+    """Channels times the width multiplier, rounded to a positive multiple of `multiple` and not
+    more than 10 % down.
 
-    Source: Sandler et al., "MobileNetV2", CVPR 2018, section 3.3 (width multiplier); rounding as in its authors' code.
+    Source: Sandler et al., "MobileNetV2", CVPR 2018, section 3.3 (width multiplier); rounding as in
+    its authors' code.
     """
     exact = channels * width
     rounded = max(multiple, int(exact + multiple / 2) // multiple * multiple)
@@ -17,7 +19,11 @@ def scale_channels(channels: int, width: float, multiple: int = 8) -> int:
     return rounded + multiple
 
 
-def conv_norm(in_channels: int, out_channels: int, kernel: int = 3, *, stride: int = 1) -> nn.Sequential:
+def conv_norm(
+    in_channels: int, out_channels: int, kernel: int = 3, *, stride: int = 1
+) -> nn.Sequential:
     """A padded convolution and batch normalisation."""
-    conv = nn.Conv2d(in_channels, out_channels, kernel, stride=stride, padding=kernel // 2, bias=False)
+    conv = nn.Conv2d(
+        in_channels, out_channels, kernel, stride=stride, padding=kernel // 2, bias=False
+    )
     return nn.Sequential(conv, nn.BatchNorm2d(out_channels))

@@ -21,7 +21,10 @@ STAGES = (
 )
 """(channels, stride) of each convolution, stage by stage."""
 EXITS = ((3, 3), (5, 3), (7, 0))
-"""(number of stages before it, rank) of each exit.  The classifier has a bottleneck of `rank` features, or none if it is 0."""
+"""(number of stages before it, rank) of each exit.
+
+The classifier has a bottleneck of `rank` features, or none if it is 0.
+"""
 
 
 class Head(nn.Module):
@@ -40,7 +43,12 @@ class Head(nn.Module):
 class StagedCnn(nn.Module):
     """A sequence of stages with the heads of the exits."""
 
-    def __init__(self, num_classes: int, stages: Sequence[Sequence[Sequence[int]]], exits: Sequence[Sequence[int]]) -> None:
+    def __init__(
+        self,
+        num_classes: int,
+        stages: Sequence[Sequence[Sequence[int]]],
+        exits: Sequence[Sequence[int]],
+    ) -> None:
         super().__init__()
         self.exit_ends = tuple(end for end, _ in exits)
         self.stages = nn.ModuleList()
@@ -66,7 +74,13 @@ class StagedCnn(nn.Module):
 
 
 def digits_cnn(
-    *, num_classes: int = 10, stages: Sequence[Sequence[Sequence[int]]] = STAGES, exits: Sequence[Sequence[int]] = EXITS
+    *,
+    num_classes: int = 10,
+    stages: Sequence[Sequence[Sequence[int]]] = STAGES,
+    exits: Sequence[Sequence[int]] = EXITS,
 ) -> PixelInput:
-    """The network for uint8 images [N, 1, H, W].  `exits` must rise, and the last one must be after the last stage."""
+    """The network for uint8 images [N, 1, H, W].
+
+    `exits` must rise, and the last one must be after the last stage.
+    """
     return PixelInput(StagedCnn(num_classes, stages, exits))

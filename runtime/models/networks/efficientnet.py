@@ -1,8 +1,10 @@
-"""EfficientNet-Lite and MobileNetV2 for photographs, with the parameter names of the timm package, so that its weights can be loaded.
+"""EfficientNet-Lite and MobileNetV2 for photographs, with the parameter names of the timm package,
+so that its weights can be loaded.
 
-Sources: Tan & Le, "EfficientNet: Rethinking Model Scaling for Convolutional Neural Networks", ICML 2019, table 1; the Lite versions have no
-squeeze-and-excitation, ReLU6 in place of swish, and a stem and head of fixed width.  Sandler et al., "MobileNetV2: Inverted Residuals and
-Linear Bottlenecks", CVPR 2018, table 2.
+Sources: Tan & Le, "EfficientNet: Rethinking Model Scaling for Convolutional Neural Networks", ICML
+2019, table 1; the Lite versions have no squeeze-and-excitation, ReLU6 in place of swish, and a stem
+and head of fixed width. Sandler et al., "MobileNetV2: Inverted Residuals and Linear Bottlenecks",
+CVPR 2018, table 2.
 """
 
 from __future__ import annotations
@@ -57,7 +59,9 @@ class Separable(nn.Module):
 
 
 class InvertedResidual(nn.Module):
-    """A 1x1 convolution that expands, a depthwise one, and a 1x1 one that projects, with a skip connection if shapes allow."""
+    """A 1x1 convolution that expands, a depthwise one, and a 1x1 one that projects, with a skip
+    connection if shapes allow.
+    """
 
     def __init__(self, inside: int, outside: int, group: Group, stride: int) -> None:
         super().__init__()
@@ -74,7 +78,9 @@ class InvertedResidual(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, in, H, W] -> float32 [N, out, H/stride, W/stride]"""
-        result: torch.Tensor = self.bn3(self.conv_pwl(self.act2(self.bn2(self.conv_dw(self.act1(self.bn1(self.conv_pw(x))))))))
+        result: torch.Tensor = self.bn3(
+            self.conv_pwl(self.act2(self.bn2(self.conv_dw(self.act1(self.bn1(self.conv_pw(x)))))))
+        )
         return x + result if self.has_skip else result
 
 
@@ -91,9 +97,12 @@ class PhotographNetwork(nn.Module):
         for group in groups:
             make = InvertedResidual if group.expansion > 1 else Separable
             first = make(inside, group.channels, group, group.stride)
-            others = (make(group.channels, group.channels, group, 1) for _ in range(group.num_blocks - 1))
+            others = (
+                make(group.channels, group.channels, group, 1) for _ in range(group.num_blocks - 1)
+            )
             blocks.append(nn.Sequential(first, *others))
             inside = group.channels
+
         self.blocks = nn.Sequential(*blocks)
         self.conv_head = nn.Conv2d(inside, HEAD, 1, bias=False)
         self.bn2 = nn.BatchNorm2d(HEAD)
@@ -106,13 +115,17 @@ class PhotographNetwork(nn.Module):
         return self.classifier(self.act2(self.bn2(self.conv_head(features))).mean((2, 3)))
 
 
-def efficientnet_lite(*, num_classes: int = 1000, width: float = 1.0, depth: float = 1.0) -> nn.Module:
-    """EfficientNet-Lite0.  `width` and `depth` are (1, 1.1) for Lite1 and (1.1, 1.2) for Lite2."""
+def efficientnet_lite(
+    *, num_classes: int = 1000, width: float = 1.0, depth: float = 1.0
+) -> nn.Module:
+    """EfficientNet-Lite0. `width` and `depth` are (1, 1.1) for Lite1 and (1.1, 1.2) for Lite2."""
     last = len(EFFICIENTNET) - 1
     groups = [
         group._replace(
             channels=scale_channels(group.channels, width),
-            num_blocks=group.num_blocks if number in {0, last} else math.ceil(group.num_blocks * depth),
+            num_blocks=group.num_blocks
+            if number in {0, last}
+            else math.ceil(group.num_blocks * depth),
         )
         for number, group in enumerate(EFFICIENTNET)
     ]
@@ -121,7 +134,10 @@ def efficientnet_lite(*, num_classes: int = 1000, width: float = 1.0, depth: flo
 
 def mobilenet_v2(*, num_classes: int = 1000, width: float = 1.0) -> nn.Module:
     """MobileNetV2."""
-    return PhotographNetwork([group._replace(channels=scale_channels(group.channels, width)) for group in MOBILENET], num_classes)
+    return PhotographNetwork(
+        [group._replace(channels=scale_channels(group.channels, width)) for group in MOBILENET],
+        num_classes,
+    )
 
 
 def _depthwise(channels: int, kernel: int, stride: int) -> nn.Module:

@@ -1,4 +1,6 @@
-"""Networks from factories, which are functions named `package.module:factory` that return an `nn.Module`."""
+"""Networks from factories, which are functions named `package.module:factory` that return an
+`nn.Module`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidModel
 
 
 def find_factory(target: str) -> Callable[..., Any]:
-    """Import the factory `package.module:name`.  Raises InvalidModel if it does not exist."""
+    """Import the factory `package.module:name`. Raises InvalidModel if it does not exist."""
     try:
         return import_factory(target)
     except InvalidInput as exc:
@@ -32,7 +34,10 @@ def make_network(target: str, arguments: Mapping[str, Any], seed: int) -> nn.Mod
 
 
 def call_factory(target: str, arguments: Mapping[str, Any]) -> nn.Module:
-    """Call a factory.  Raises InvalidModel if it does not exist, raises an error, or does not return an `nn.Module`."""
+    """Call a factory.
+
+    Raises InvalidModel if it does not exist, raises an error, or does not return an `nn.Module`.
+    """
     factory = find_factory(target)
     try:
         network = factory(**arguments)
@@ -46,6 +51,9 @@ def call_factory(target: str, arguments: Mapping[str, Any]) -> nn.Module:
 
 
 def filter_arguments(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments for which the factory has parameters.  Raises InvalidModel if the factory does not exist."""
+    """The arguments for which the factory has parameters.
+
+    Raises InvalidModel if the factory does not exist.
+    """
     parameters = inspect.signature(find_factory(target)).parameters
     return {name: value for name, value in arguments.items() if name in parameters}

@@ -1,6 +1,7 @@
 """The generator of DCGAN, which computes an image from a latent vector.
 
-Source: Radford, Metz, Chintala, "Unsupervised Representation Learning with Deep Convolutional GANs", ICLR 2016, figure 1.
+Source: Radford, Metz, Chintala, "Unsupervised Representation Learning with Deep Convolutional
+GANs", ICLR 2016, figure 1.
 """
 
 from __future__ import annotations
@@ -15,13 +16,19 @@ from drlctl.runtime.models.networks.blocks import scale_channels
 
 
 class Generator(nn.Module):
-    """A projection to 4x4 maps, and transposed convolutions that double the side up to that of the image."""
+    """A projection to 4x4 maps, and transposed convolutions that double the side up to that of the
+    image.
+    """
 
     def __init__(self, channels: int, size: int, latent: int, width: float) -> None:
         super().__init__()
         doublings = (size // 4).bit_length() - 1
         widths = [scale_channels(32 * 2**step, width) for step in reversed(range(doublings))]
-        self.project = nn.Sequential(nn.ConvTranspose2d(latent, widths[0], 4, bias=False), nn.BatchNorm2d(widths[0]), nn.ReLU())
+        self.project = nn.Sequential(
+            nn.ConvTranspose2d(latent, widths[0], 4, bias=False),
+            nn.BatchNorm2d(widths[0]),
+            nn.ReLU(),
+        )
         self.grow = nn.Sequential(*(_doubling(a, b) for a, b in pairwise(widths)))
         self.draw = nn.ConvTranspose2d(widths[-1], channels, 4, stride=2, padding=1)
 
@@ -30,8 +37,13 @@ class Generator(nn.Module):
         return torch.tanh(self.draw(self.grow(self.project(latent[:, :, None, None]))))
 
 
-def generator(*, channels: int = 3, size: int = 32, latent: int = 100, width: float = 1.0) -> Generator:
-    """DCGAN's generator of images [channels, size, size], size 8, 16, 32 or 64.  Raises InvalidModel for another size."""
+def generator(
+    *, channels: int = 3, size: int = 32, latent: int = 100, width: float = 1.0
+) -> Generator:
+    """DCGAN's generator of images [channels, size, size], size 8, 16, 32 or 64.
+
+    Raises InvalidModel for another size.
+    """
     if size not in (8, 16, 32, 64):
         raise InvalidModel(f"the generator's size must be 8, 16, 32 or 64, got {size}")
     return Generator(channels, size, latent, width)

@@ -4,9 +4,10 @@
     layer 1        h,c ─► ... ─► ... ─► ...
     rows           chunk 0  chunk 1  chunk 2
 
-Each chunk passes all layers before the next one.  So cuts are possible between layers and between chunks.  The tensors of a cut are the
-states h and c of each layer, and the remaining rows.  Sources: Hochreiter & Schmidhuber, "Long Short-Term Memory", Neural Computation
-9(8), 1997; Le, Jaitly, Hinton, arXiv:1504.00941, section 4.2 (rows as time steps).
+Each chunk passes all layers before the next one. So cuts are possible between layers and between
+chunks. The tensors of a cut are the states h and c of each layer, and the remaining rows. Sources:
+Hochreiter & Schmidhuber, "Long Short-Term Memory", Neural Computation 9(8), 1997; Le, Jaitly,
+Hinton, arXiv:1504.00941, section 4.2 (rows as time steps).
 """
 
 from __future__ import annotations
@@ -18,14 +19,21 @@ from torch import nn
 class LstmClassifier(nn.Module):
     """Stacked LSTM layers and a linear classifier on the last state."""
 
-    def __init__(self, features: int, num_classes: int, hidden: int, layers: int, chunks: int) -> None:
+    def __init__(
+        self, features: int, num_classes: int, hidden: int, layers: int, chunks: int
+    ) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(nn.LSTM(features if index == 0 else hidden, hidden, batch_first=True) for index in range(layers))
+        self.layers = nn.ModuleList(
+            nn.LSTM(features if index == 0 else hidden, hidden, batch_first=True)
+            for index in range(layers)
+        )
         self.classify = nn.Linear(hidden, num_classes)
         self.chunks = chunks
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
-        """float32 [N, C, H, W] -> logits float32 [N, num_classes]; time steps are rows, features all pixels of a row"""
+        """float32 [N, C, H, W] -> logits float32 [N, num_classes]; time steps are rows, features
+        all pixels of a row
+        """
         rest = image.transpose(1, 2).flatten(2)
         states: list[tuple[torch.Tensor, torch.Tensor] | None] = [None] * len(self.layers)
         for length in _compute_chunk_lengths(rest.shape[1], self.chunks):
@@ -37,9 +45,17 @@ class LstmClassifier(nn.Module):
 
 
 def lstm(
-    *, channels: int = 1, size: int = 32, num_classes: int = 10, width: float = 1.0, layers: int = 2, chunks: int = 4
+    *,
+    channels: int = 1,
+    size: int = 32,
+    num_classes: int = 10,
+    width: float = 1.0,
+    layers: int = 2,
+    chunks: int = 4,
 ) -> LstmClassifier:
-    """An LSTM for images [channels, size, size]: `layers` layers of 64 times `width` units, the rows in `chunks` parts."""
+    """An LSTM for images [channels, size, size]: `layers` layers of 64 times `width` units, the
+    rows in `chunks` parts.
+    """
     return LstmClassifier(channels * size, num_classes, max(1, round(64 * width)), layers, chunks)
 
 

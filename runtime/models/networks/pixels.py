@@ -24,7 +24,9 @@ class PixelInput(nn.Module):
 
 
 class Normalised(nn.Module):
-    """A wrapper that takes RGB images in 0..1, and converts them to the channel order and value range that the network expects."""
+    """A wrapper that takes RGB images in 0..1, and converts them to the channel order and value
+    range that the network expects.
+    """
 
     gain: torch.Tensor
     offset: torch.Tensor
@@ -44,7 +46,10 @@ class Normalised(nn.Module):
 
 
 class LowResolution(nn.Module):
-    """A wrapper that averages blocks of 2 x 2 pixels before it calls the network.  Incomplete blocks at the border are dropped."""
+    """A wrapper that averages blocks of 2 x 2 pixels before it calls the network.
+
+    Incomplete blocks at the border are dropped.
+    """
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()

@@ -1,6 +1,7 @@
 """ResNet for small images with an exit after every group of blocks.
 
-Source: He et al., "Deep Residual Learning for Image Recognition", CVPR 2016, section 4.2 (the CIFAR-10 form: 6n + 2 layers).
+Source: He et al., "Deep Residual Learning for Image Recognition", CVPR 2016, section 4.2 (the
+CIFAR-10 form: 6n + 2 layers).
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ class ResidualBlock(nn.Module):
         self.first = conv_norm(in_channels, out_channels, stride=stride)
         self.second = conv_norm(out_channels, out_channels)
         same = stride == 1 and in_channels == out_channels
-        self.skip: nn.Module = nn.Identity() if same else conv_norm(in_channels, out_channels, 1, stride=stride)
+        self.skip: nn.Module = (
+            nn.Identity() if same else conv_norm(in_channels, out_channels, 1, stride=stride)
+        )
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, in, H, W] -> float32 [N, out, H/stride, W/stride]"""
@@ -51,8 +54,12 @@ class ResNet(nn.Module):
         self.exits = nn.ModuleList()
         for number, wanted in enumerate(GROUP_CHANNELS):
             out = scale_channels(wanted, width)
-            # (in channels, out channels, stride) of each block.  From the second group on, the first block halves the resolution.
-            shapes = [(inside if index == 0 else out, out, 2 if index == 0 and number else 1) for index in range(blocks)]
+            # (in channels, out channels, stride) of each block. From the second group on, the first
+            # block halves the resolution.
+            shapes = [
+                (inside if index == 0 else out, out, 2 if index == 0 and number else 1)
+                for index in range(blocks)
+            ]
             self.groups.append(nn.Sequential(*(ResidualBlock(*shape) for shape in shapes)))
             self.exits.append(Classifier(out, num_classes))
             inside = out
@@ -67,6 +74,11 @@ class ResNet(nn.Module):
         return logits
 
 
-def resnet(*, channels: int = 3, num_classes: int = 10, blocks: int = 3, width: float = 1.0) -> ResNet:
-    """ResNet with 6 * `blocks` + 2 layers for images of at least 8x8 pixels.  `width` scales every layer."""
+def resnet(
+    *, channels: int = 3, num_classes: int = 10, blocks: int = 3, width: float = 1.0
+) -> ResNet:
+    """ResNet with 6 * `blocks` + 2 layers for images of at least 8x8 pixels.
+
+    `width` scales every layer.
+    """
     return ResNet(channels, num_classes, blocks, width)

@@ -1,4 +1,6 @@
-"""Similarity measures: normalised mean squared error, structural similarity, and distance correlation."""
+"""Similarity measures: normalised mean squared error, structural similarity, and distance
+correlation.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +9,12 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput
 
 WINDOW = 11
-"""Side of the Gaussian window in pixels.  SIGMA is its standard deviation, and K1 and K2 stabilise the quotients.
+"""Side of the Gaussian window in pixels.
 
-Source: Wang, Bovik, Sheikh, Simoncelli, "Image quality assessment: from error visibility to structural similarity",
-IEEE Transactions on Image Processing 13(4), 2004, section III.C.
+SIGMA is its standard deviation, and K1 and K2 stabilise the quotients.
+
+Source: Wang, Bovik, Sheikh, Simoncelli, "Image quality assessment: from error visibility to
+structural similarity", IEEE Transactions on Image Processing 13(4), 2004, section III.C.
 """
 SIGMA = 1.5
 K1 = 0.01
@@ -18,7 +22,8 @@ K2 = 0.03
 
 
 def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
-    """Squared error of guesses [N, ...] divided by that of `mean` [...]: 0 is perfect, 1 (0 dB) is no better than the mean.
+    """Squared error of guesses [N, ...] divided by that of `mean` [...]: 0 is perfect, 1 (0 dB) is
+    no better than the mean.
 
     Raises InvalidInput if the shapes differ, or if every original is equal to the mean.
     """
@@ -26,7 +31,9 @@ def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
     error = np.mean((originals.astype(np.float64) - guesses) ** 2)
     variance = np.mean((originals.astype(np.float64) - mean) ** 2)
     if variance <= 0:
-        raise InvalidInput("every image is equal to the mean image, so there is nothing to reconstruct")
+        raise InvalidInput(
+            "every image is equal to the mean image, so there is nothing to reconstruct"
+        )
     return float(error / variance)
 
 
@@ -35,12 +42,17 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
 
         SSIM = (2 mx my + c1) (2 cov + c2) / ((mx^2 + my^2 + c1) (vx + vy + c2)),   c = K^2
 
-    Means m, variances v and the covariance are weighted by a Gaussian window, at every position where it is inside the image.
+    Means m, variances v and the covariance are weighted by a Gaussian window, at every position
+    where it is inside the image.
     Raises InvalidInput if the shapes differ, or if a side is shorter than the window.
     """
     _check_shapes(originals, guesses)
     if originals.ndim != 4 or min(originals.shape[2:]) < WINDOW:
-        raise InvalidInput(f"SSIM needs images [N, C, H, W] of at least {WINDOW} pixels a side, got {list(originals.shape)}")
+        raise InvalidInput(
+            f"SSIM needs images [N, C, H, W] of at least {WINDOW} pixels a side, got"
+            f" {list(originals.shape)}"
+        )
+
     x = originals.astype(np.float64)
     y = guesses.astype(np.float64)
     mean_x = _blur(x)
@@ -54,15 +66,21 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
 
 def _blur(images: np.ndarray) -> np.ndarray:
     """[N, C, H, W] -> [N, C, H - WINDOW + 1, W - WINDOW + 1]"""
-    from scipy.ndimage import gaussian_filter  # slow to import, and profiles need only the distance correlation
+    # Slow to import, and profiles need only the distance correlation.
+    from scipy.ndimage import gaussian_filter
 
     radius = WINDOW // 2
-    return gaussian_filter(images, SIGMA, radius=radius, axes=(2, 3))[..., radius:-radius, radius:-radius]
+    return gaussian_filter(images, SIGMA, radius=radius, axes=(2, 3))[
+        ..., radius:-radius, radius:-radius
+    ]
 
 
 def _check_shapes(originals: np.ndarray, guesses: np.ndarray) -> None:
     if originals.shape != guesses.shape or not len(originals):
-        raise InvalidInput(f"images and guesses must be equally many and of one shape, got {originals.shape} and {guesses.shape}")
+        raise InvalidInput(
+            f"images and guesses must be equally many and of one shape, got {originals.shape} and"
+            f" {guesses.shape}"
+        )
 
 
 # ----------------------------------------------------------------
@@ -79,23 +97,30 @@ def distance_correlation(x: np.ndarray, y: np.ndarray) -> float:
         A = centred distances of x,  B = centred distances of y       [N, N]
         dCor^2 = mean(A B) / sqrt(mean(A A) mean(B B)),   0 if x or y is constant
 
-    It is 1 exactly if y is x after translation, rotation, reflection and scaling.  The statistic is biased: it is well above 0 for
-    independent samples with small N or many dimensions.  So compare only values with the same N.  Raises ValueError unless x and y have
-    the same N of at least 2.
+    It is 1 exactly if y is x after translation, rotation, reflection and scaling. The statistic is
+    biased: it is well above 0 for independent samples with small N or many dimensions. So compare
+    only values with the same N. Raises ValueError unless x and y have the same N of at least 2.
     """
     if len(x) != len(y) or len(x) < 2:
-        raise ValueError(f"distance correlation needs equally many samples of x and y, at least 2, got {len(x)} and {len(y)}")
+        raise ValueError(
+            f"distance correlation needs equally many samples of x and y, at least 2, got {len(x)}"
+            f" and {len(y)}"
+        )
+
     a = _compute_centred_distances(x)
     b = _compute_centred_distances(y)
     variances = np.mean(a * a) * np.mean(b * b)
     if variances <= 0:
         return 0.0
+
     squared = np.mean(a * b) / np.sqrt(variances)
     return float(np.sqrt(np.clip(squared, 0.0, 1.0)))
 
 
 def _compute_centred_distances(x: np.ndarray) -> np.ndarray:
-    """Euclidean distances between samples, [N, N], minus row means and column means, plus the mean of all."""
+    """Euclidean distances between samples, [N, N], minus row means and column means, plus the mean
+    of all.
+    """
     flat = np.asarray(x, dtype=np.float64).reshape(len(x), -1)
     flat = flat - flat.mean(axis=0)
     gram = flat @ flat.T

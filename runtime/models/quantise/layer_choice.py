@@ -1,6 +1,7 @@
 """Choice of the convolutions that are quantised: those that lose little precision and gain time.
 
-Precision and time are estimated from the graph and measured activations, never from timings, so every machine builds the same stages.
+Precision and time are estimated from the graph and measured activations, never from timings, so
+every machine builds the same stages.
 """
 
 from __future__ import annotations
@@ -20,13 +21,19 @@ from drlctl.runtime.models.quantise.integer_weights import LEVELS
 FOLLOWING = ("Add", "Clip", "Concat", "MaxPool", "Relu")
 """Operators that are quantised too if one of their inputs comes from a quantised operator."""
 LARGEST_ERROR = 0.1
-"""Largest error of a convolution's output because of its rounded input, relative to the output's standard deviation.
+"""Largest error of a convolution's output because of its rounded input, relative to the output's
+standard deviation.
 
-Most layers are near 0.02.  Depthwise convolutions behind a Hardswish reach 0.9, because some of their channels have much smaller values."""
+Most layers are near 0.02. Depthwise convolutions behind a Hardswish reach 0.9, because some of
+their channels have much smaller values.
+"""
 MIN_FLOPS = 60
-"""FLOPs that integer kernels must do for each value that is converted between float and integers; measured with AVX2."""
+"""FLOPs that integer kernels must do for each value that is converted between float and integers;
+measured with AVX2.
+"""
 CONVERSION_VALUES = 10_000
-"""Fixed cost of a conversion between float and integers, expressed as a number of converted values."""
+"""Fixed cost of a conversion between float and integers, expressed as a number of converted values.
+"""
 
 
 class Activation(NamedTuple):
@@ -45,10 +52,14 @@ class Activation(NamedTuple):
         return (max(0.0, self.highest) - min(0.0, self.lowest)) / LEVELS
 
 
-def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation]) -> list[onnx.NodeProto]:
-    """The convolutions that are quantised, and the operators between them, in the order of the graph.
+def choose_layers(
+    graph: onnx.GraphProto, activations: Mapping[str, Activation]
+) -> list[onnx.NodeProto]:
+    """The convolutions that are quantised, and the operators between them, in the order of the
+    graph.
 
-    The first one stays in float.  So do those that compute outputs, because a confidence could never exceed the largest in the sample.
+    The first one stays in float. So do those that compute outputs, because a confidence could never
+    exceed the largest in the sample.
     `activations`: statistics of the inputs and outputs of all convolutions.
     """
     weights = collect_weights(graph)
@@ -57,28 +68,46 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
         node
         for node in convolutions[1:]
         if node.input[1] in weights
-        and estimate_input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations) > LARGEST_ERROR
+        and estimate_input_error(node, numpy_helper.to_array(weights[node.input[1]]), activations)
+        > LARGEST_ERROR
     ]
     in_float = {node.output[0] for node in (convolutions[0], *sensitive)}
-    in_float |= _find_source_convolutions(graph, {node.input[0] for node in sensitive} | {value.name for value in graph.output})
+    in_float |= _find_source_convolutions(
+        graph, {node.input[0] for node in sensitive} | {value.name for value in graph.output}
+    )
     chosen = _add_following(graph, {node.output[0] for node in convolutions} - in_float)
     shapes = collect_shapes(graph)
-    kept = {node.output[0] for group in _group_connected(chosen) if _gains_time(graph, group, shapes) for node in group}
+    kept = {
+        node.output[0]
+        for group in _group_connected(chosen)
+        if _gains_time(graph, group, shapes)
+        for node in group
+    }
     return [node for node in chosen if node.output[0] in kept]
 
 
-def estimate_input_error(node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]) -> float:
-    """Error of a convolution's output if its input is quantised with one scale, relative to the output's standard deviation."""
+def estimate_input_error(
+    node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]
+) -> float:
+    """Error of a convolution's output if its input is quantised with one scale, relative to the
+    output's standard deviation.
+    """
     output = activations[node.output[0]]
     variance = float((output.squares - np.square(output.means)).sum())
-    noise = float(np.square(weight, dtype=np.float64).sum()) * activations[node.input[0]].scale ** 2 / 12  # of a uniform distribution
+    # Of a uniform distribution.
+    noise = (
+        float(np.square(weight, dtype=np.float64).sum())
+        * activations[node.input[0]].scale ** 2
+        / 12
+    )
     if variance > 0:
         return math.sqrt(noise / variance)
     return 0.0
 
 
 def _find_source_convolutions(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
-    """Outputs of the convolutions from which the wanted tensors are computed, without another layer in between.
+    """Outputs of the convolutions from which the wanted tensors are computed, without another layer
+    in between.
 
     They would round their outputs, which is as bad as rounding these tensors.
     """
@@ -94,11 +123,15 @@ def _find_source_convolutions(graph: onnx.GraphProto, wanted: set[str]) -> set[s
 
 
 def _add_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
-    """The convolutions whose output names are given, and the operators of FOLLOWING that read their results."""
+    """The convolutions whose output names are given, and the operators of FOLLOWING that read their
+    results.
+    """
     chosen = []
     reached = set[str]()
     for node in graph.node:
-        if node.output[0] in convolutions or (node.op_type in FOLLOWING and not reached.isdisjoint(node.input)):
+        if node.output[0] in convolutions or (
+            node.op_type in FOLLOWING and not reached.isdisjoint(node.input)
+        ):
             chosen.append(node)
             reached.update(node.output)
     return chosen
@@ -121,12 +154,24 @@ def _group_connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProt
     return [members for _, members in groups]
 
 
-def _gains_time(graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]) -> bool:
+def _gains_time(
+    graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]
+) -> bool:
     """Whether integer kernels save more time in a group than the conversions at its borders take."""
     produced = {name for node in group for name in node.output}
     readers = collect_readers(graph)
     constants = {tensor.name for tensor in graph.initializer}
     entering = {name for node in group for name in node.input if name} - produced - constants
-    leaving = {name for name in produced if not readers[name] or any(graph.node[at].output[0] not in produced for at in readers[name])}
-    num_values = sum(math.prod(shapes.get(name, ())) + CONVERSION_VALUES for name in entering | leaving)
-    return sum(count_node_flops(node, shapes) for node in group if node.op_type == "Conv") >= MIN_FLOPS * num_values
+    leaving = {
+        name
+        for name in produced
+        if not readers[name]
+        or any(graph.node[at].output[0] not in produced for at in readers[name])
+    }
+    num_values = sum(
+        math.prod(shapes.get(name, ())) + CONVERSION_VALUES for name in entering | leaving
+    )
+    return (
+        sum(count_node_flops(node, shapes) for node in group if node.op_type == "Conv")
+        >= MIN_FLOPS * num_values
+    )

@@ -4,8 +4,9 @@
                        f W, int8 -- DequantizeLinear -----'         |
                                      b, int32 -- DequantizeLinear --'
 
-Some channels of x have much larger values than the others.  The factors f divide them and multiply their weights, so that one scale
-fits all channels.  Source: Xiao et al., "SmoothQuant", ICML 2023, equation 4.  The exponent alpha is chosen for each x.
+Some channels of x have much larger values than the others. The factors f divide them and multiply
+their weights, so that one scale fits all channels. Source: Xiao et al., "SmoothQuant", ICML 2023,
+equation 4. The exponent alpha is chosen for each x.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from drlctl.runtime.models.quantise.integer_weights import LEVELS, compute_weigh
 MIN_WEIGHTS = 1024
 """Smaller layers stay in float, because they would gain neither time nor space."""
 EXPONENTS = (0.0, 0.5, 0.65, 0.8, 0.95)
-"""Candidates for alpha.  With 0, all factors are 1."""
+"""Candidates for alpha. With 0, all factors are 1."""
 SMALLEST_RANGE = 1e-4
 """Channels with a smaller range, relative to the widest one, count as this wide."""
 NUM_ROWS = 256
@@ -69,23 +70,43 @@ def quantise_products(model: onnx.ModelProto, examples: Sequence[Inputs]) -> int
     products = find_products(graph)
     for product in products:
         by_source[product.source].append(product)
+
     channels = _measure(model, sorted(by_source), examples)
-    weights = {tensor.name: numpy_helper.to_array(tensor) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT}
+    weights = {
+        tensor.name: numpy_helper.to_array(tensor)
+        for tensor in graph.initializer
+        if tensor.data_type == TensorProto.FLOAT
+    }
     uses = Counter(product.weight for product in products)
-    added: dict[int, list[onnx.NodeProto]] = defaultdict(list)  # index of an old node -> the new nodes in its place
+
+    # Index of an old node -> the new nodes in its place.
+    added: dict[int, list[onnx.NodeProto]] = defaultdict(list)
     for source, users in by_source.items():
-        # Each matrix is [K, outputs].  Products with the same input share its K factors and its quantisation.
-        matrices = [weights[user.weight].T if user.is_transposed else weights[user.weight] for user in users]
-        is_shared = any(uses[user.weight] > 1 for user in users)  # with factors, each use would need its own copy of the weights
-        factors = _choose_factors(channels[source], matrices, EXPONENTS[:1] if is_shared else EXPONENTS)
+        # Each matrix is [K, outputs]. Products with the same input share its K factors and its
+        # quantisation.
+        matrices = [
+            weights[user.weight].T if user.is_transposed else weights[user.weight] for user in users
+        ]
+
+        # With factors, each use would need its own copy of the weights.
+        is_shared = any(uses[user.weight] > 1 for user in users)
+        factors = _choose_factors(
+            channels[source], matrices, EXPONENTS[:1] if is_shared else EXPONENTS
+        )
         scale, nodes = _quantise_source(graph, source, channels[source], factors)
         added[users[0].nodes[0]] += nodes
         for user, matrix in zip(users, matrices, strict=True):
             bias = weights[user.bias] if user.bias else np.zeros(matrix.shape[1], np.float32)
             means = channels[source].mean / factors
-            added[user.nodes[0]] += _quantise_product(graph, user, matrix * factors[:, None], bias, means, scale)
+            added[user.nodes[0]] += _quantise_product(
+                graph, user, matrix * factors[:, None], bias, means, scale
+            )
+
     removed = {index for product in products for index in product.nodes}
-    kept = [[*added[index], *([] if index in removed else [node])] for index, node in enumerate(graph.node)]
+    kept = [
+        [*added[index], *([] if index in removed else [node])]
+        for index, node in enumerate(graph.node)
+    ]
     del graph.node[:]
     graph.node.extend(node for nodes in kept for node in nodes)
     drop_unused(graph)
@@ -95,15 +116,23 @@ def quantise_products(model: onnx.ModelProto, examples: Sequence[Inputs]) -> int
 def find_products(graph: onnx.GraphProto) -> list[Product]:
     """The products with at least MIN_WEIGHTS weights, in the order of the graph."""
     weights: dict[str, tuple[int, ...]] = {
-        tensor.name: tuple(tensor.dims) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT
+        tensor.name: tuple(tensor.dims)
+        for tensor in graph.initializer
+        if tensor.data_type == TensorProto.FLOAT
     }
     readers = collect_readers(graph)
     heads = find_last_layers(graph)
     outputs = {value.name for value in graph.output}
     found = []
     for index, node in enumerate(graph.node):
-        if node.op_type not in {"MatMul", "Gemm"} or index in heads or node.input[0] in weights or len(weights.get(node.input[1], ())) != 2:
+        if (
+            node.op_type not in {"MatMul", "Gemm"}
+            or index in heads
+            or node.input[0] in weights
+            or len(weights.get(node.input[1], ())) != 2
+        ):
             continue
+
         settings = read_attributes(node)
         is_transposed = bool(settings.get("transB"))
         shape = weights[node.input[1]]
@@ -111,6 +140,7 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
         nodes: tuple[int, ...] = (index,)
         bias = "".join(node.input[2:])  # the optional third input of a Gemm
         result = node.output[0]
+
         # An Add of a constant counts as the bias, if nothing else reads the product.
         if not bias and len(readers[result]) == 1 and result not in outputs:
             after = graph.node[readers[result][0]]
@@ -119,10 +149,25 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
                 nodes = (index, readers[result][0])
                 bias = others[0]
                 result = after.output[0]
-        plain = not settings.get("transA") and settings.get("alpha", 1.0) == settings.get("beta", 1.0) == 1.0
-        if plain and math.prod(shape) >= MIN_WEIGHTS and (not bias or weights.get(bias) == (width,)):
+
+        plain = (
+            not settings.get("transA")
+            and settings.get("alpha", 1.0) == settings.get("beta", 1.0) == 1.0
+        )
+        if (
+            plain
+            and math.prod(shape) >= MIN_WEIGHTS
+            and (not bias or weights.get(bias) == (width,))
+        ):
             found.append(
-                Product(source=node.input[0], weight=node.input[1], is_transposed=is_transposed, bias=bias, result=result, nodes=nodes)
+                Product(
+                    source=node.input[0],
+                    weight=node.input[1],
+                    is_transposed=is_transposed,
+                    bias=bias,
+                    result=result,
+                    nodes=nodes,
+                )
             )
     return found
 
@@ -144,7 +189,9 @@ def find_last_layers(graph: onnx.GraphProto) -> set[int]:
     return found
 
 
-def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]) -> dict[str, Channels]:
+def _measure(
+    model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]
+) -> dict[str, Channels]:
     rng = np.random.default_rng(0)
     num_rows = math.ceil(NUM_ROWS / len(examples))
     parts: dict[str, list[Channels]] = defaultdict(list)
@@ -152,7 +199,15 @@ def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[In
         for name, value in values.items():
             table = value.reshape(-1, value.shape[-1])
             rows = table[rng.integers(0, len(table), min(num_rows, len(table)))]
-            parts[name].append(Channels(lowest=table.min(0), highest=table.max(0), mean=table.mean(0, dtype=np.float64), rows=rows))
+            parts[name].append(
+                Channels(
+                    lowest=table.min(0),
+                    highest=table.max(0),
+                    mean=table.mean(0, dtype=np.float64),
+                    rows=rows,
+                )
+            )
+
     return {
         name: Channels(
             lowest=np.min([part.lowest for part in found], axis=0).astype(np.float64),
@@ -164,11 +219,16 @@ def _measure(model: onnx.ModelProto, names: Sequence[str], examples: Sequence[In
     }
 
 
-def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponents: Sequence[float]) -> np.ndarray:
-    """The SmoothQuant factors, float64 [K], of the exponent that gives the smallest quantisation error on the sampled rows."""
+def _choose_factors(
+    channels: Channels, matrices: Sequence[np.ndarray], exponents: Sequence[float]
+) -> np.ndarray:
+    """The SmoothQuant factors, float64 [K], of the exponent that gives the smallest quantisation
+    error on the sampled rows.
+    """
     candidates = [_compute_factors(channels, matrices, exponent) for exponent in exponents]
     if len(candidates) == 1:
         return candidates[0]
+
     exact = [channels.rows @ matrix for matrix in matrices]
     errors = []
     for factors in candidates:
@@ -179,15 +239,26 @@ def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent
         for matrix, wanted in zip(matrices, exact, strict=True):
             scaled = matrix * factors[:, None]
             scales = compute_weight_scales(scaled.T, np.zeros(scaled.shape[1]), scale)
-            error += float(np.square(rows.astype(np.float32) @ (np.round(scaled / scales) * scales).astype(np.float32) - wanted).sum())
+            error += float(
+                np.square(
+                    rows.astype(np.float32)
+                    @ (np.round(scaled / scales) * scales).astype(np.float32)
+                    - wanted
+                ).sum()
+            )
         errors.append(error)
     return candidates[int(np.argmin(errors))]
 
 
-def _compute_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float) -> np.ndarray:
+def _compute_factors(
+    channels: Channels, matrices: Sequence[np.ndarray], exponent: float
+) -> np.ndarray:
     """SmoothQuant's factors, with a geometric mean of 1."""
     # The largest magnitude of each channel, [K]: first in the input, then in the weights.
-    ranges = [np.maximum(np.abs(channels.lowest), np.abs(channels.highest)), np.max([np.abs(matrix).max(1) for matrix in matrices], axis=0)]
+    ranges = [
+        np.maximum(np.abs(channels.lowest), np.abs(channels.highest)),
+        np.max([np.abs(matrix).max(1) for matrix in matrices], axis=0),
+    ]
     if not exponent or not all(each.any() for each in ranges):
         return np.ones(len(channels.mean))
     inputs, weights = (np.log(np.maximum(each, SMALLEST_RANGE * each.max())) for each in ranges)
@@ -203,8 +274,13 @@ def _compute_range(channels: Channels, factors: np.ndarray) -> tuple[float, int]
     return scale, round(-lowest / scale)
 
 
-def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, factors: np.ndarray) -> tuple[float, list[onnx.NodeProto]]:
-    """The scale of the input `source`, and the nodes that quantise it.  Their constants are added to the graph."""
+def _quantise_source(
+    graph: onnx.GraphProto, source: str, channels: Channels, factors: np.ndarray
+) -> tuple[float, list[onnx.NodeProto]]:
+    """The scale of the input `source`, and the nodes that quantise it.
+
+    Their constants are added to the graph.
+    """
     scale, zero = _compute_range(channels, factors)
     constants = {"scale": np.float32(scale), "zero": np.uint8(zero)}
     divided = source
@@ -213,19 +289,33 @@ def _quantise_source(graph: onnx.GraphProto, source: str, channels: Channels, fa
         constants["gain"] = (1 / factors).astype(np.float32)
         divided = f"{source}_divided"
         nodes.append(helper.make_node("Mul", [source, f"{source}_gain"], [divided], name=divided))
-    graph.initializer.extend(numpy_helper.from_array(np.asarray(value), f"{source}_{name}") for name, value in constants.items())
+
+    graph.initializer.extend(
+        numpy_helper.from_array(np.asarray(value), f"{source}_{name}")
+        for name, value in constants.items()
+    )
     stored = f"{source}_integers"
     restored = f"{source}_restored"
     parameters = [f"{source}_scale", f"{source}_zero"]
     nodes.append(helper.make_node("QuantizeLinear", [divided, *parameters], [stored], name=stored))
-    nodes.append(helper.make_node("DequantizeLinear", [stored, *parameters], [restored], name=restored))
+    nodes.append(
+        helper.make_node("DequantizeLinear", [stored, *parameters], [restored], name=restored)
+    )
     return scale, nodes
 
 
 def _quantise_product(
-    graph: onnx.GraphProto, product: Product, matrix: np.ndarray, bias: np.ndarray, means: np.ndarray, scale: float
+    graph: onnx.GraphProto,
+    product: Product,
+    matrix: np.ndarray,
+    bias: np.ndarray,
+    means: np.ndarray,
+    scale: float,
 ) -> list[onnx.NodeProto]:
-    """The nodes of a quantised product.  The bias is corrected for the mean error that rounding the weights causes."""
+    """The nodes of a quantised product.
+
+    The bias is corrected for the mean error that rounding the weights causes.
+    """
     scales = compute_weight_scales(matrix.T, bias, scale)
     rounded = np.round(matrix / scales)
     shift = bias + means @ (matrix - rounded * scales)
@@ -236,16 +326,30 @@ def _quantise_product(
         "weight_scale": scales,
         "bias": np.round(shift / bias_scales).astype(np.int32),
         "bias_scale": bias_scales,
-        "weight_zero": np.zeros(len(scales), np.int8),  # ONNX Runtime uses integer kernels only if there are zero points
+        # ONNX Runtime uses integer kernels only if there are zero points.
+        "weight_zero": np.zeros(len(scales), np.int8),
         "bias_zero": np.zeros(len(scales), np.int32),
     }
-    graph.initializer.extend(numpy_helper.from_array(value, f"{name}_{key}") for key, value in constants.items())
+    graph.initializer.extend(
+        numpy_helper.from_array(value, f"{name}_{key}") for key, value in constants.items()
+    )
     parts = [(f"{name}_{key}", axis) for key, axis in (("weight", 1), ("bias", 0))]
     return [
         *(
-            helper.make_node("DequantizeLinear", [part, f"{part}_scale", f"{part}_zero"], [f"{part}_float"], name=part, axis=axis)
+            helper.make_node(
+                "DequantizeLinear",
+                [part, f"{part}_scale", f"{part}_zero"],
+                [f"{part}_float"],
+                name=part,
+                axis=axis,
+            )
             for part, axis in parts
         ),
-        helper.make_node("MatMul", [f"{product.source}_restored", f"{name}_weight_float"], [f"{name}_product"], name=f"{name}_product"),
+        helper.make_node(
+            "MatMul",
+            [f"{product.source}_restored", f"{name}_weight_float"],
+            [f"{name}_product"],
+            name=f"{name}_product",
+        ),
         helper.make_node("Add", [f"{name}_product", f"{name}_bias_float"], [name], name=name),
     ]

@@ -10,13 +10,17 @@ from drlctl.runtime.storage.files import list_visible
 
 
 def hash_data(source: Path) -> str:
-    """SHA-256 over the names and contents of all files below a folder, or over one file.  Hidden ones, such as git's, do not count.
+    """SHA-256 over the names and contents of all files below a folder, or over one file.
+
+    Hidden ones, such as git's, do not count.
 
     Raises InvalidDataset if they cannot be read.
     """
     digest = hashlib.sha256()
     try:
-        for path in filter(Path.is_file, list_visible(source, "**/*")) if source.is_dir() else [source]:
+        for path in (
+            filter(Path.is_file, list_visible(source, "**/*")) if source.is_dir() else [source]
+        ):
             with path.open("rb") as file:
                 content = hashlib.file_digest(file, "sha256").digest()
             digest.update(path.relative_to(source).as_posix().encode() + b"\0" + content)

@@ -16,10 +16,14 @@ from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options for a user's model.  Empty values use the defaults of the network."""
+    """Options for a user's model. Empty values use the defaults of the network."""
 
     name: str = ""
-    """Name of the model.  Default: the name of the factory or file for an already trained network, else `ARCHITECTURE@FOLDER`."""
+    """Name of the model.
+
+    Default: the name of the factory or file for an already trained network, else
+    `ARCHITECTURE@FOLDER`.
+    """
     data: str = ""
     """Folder of images with labels, a file of arrays, or a built-in data set."""
     weights: str = ""
@@ -27,7 +31,10 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     shape: tuple[int, ...] = ()
     """Shape of the first input, with a batch size of one."""
     settings: Settings = Settings()
-    """The preprocessing and the meaning of the outputs, as far as the user gives them.  A training uses `resize`, `mean` and `std`."""
+    """The preprocessing and the meaning of the outputs, as far as the user gives them.
+
+    A training uses `resize`, `mean` and `std`.
+    """
     variants: tuple[str, ...] = ()
     epochs: int = 0
 
@@ -67,29 +74,44 @@ def name_option(field: str) -> str:
 
 
 def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpec]]:
-    """Read the first input, and the others by name, from a text like "1x16,mask=1x16:int64".  `dtype`: type of the first one.
+    """Read the first input, and the others by name, from a text like "1x16,mask=1x16:int64".
+
+    `dtype`: type of the first one.
 
     Raises InvalidModel for another text.
     """
     first, *others = text.split(",")
     if not first:
-        raise InvalidModel("the shape of the input is missing; give it, batch first, like --input 1x3x64x64")
+        raise InvalidModel(
+            "the shape of the input is missing; give it, batch first, like --input 1x3x64x64"
+        )
+
     further = {}
     for other in others:
         name, _, about = other.strip().partition("=")
         shape, _, kind = about.partition(":")
         if not name or not about:
-            raise InvalidModel(f"a further input must be like mask=1x16:int64, with the name of an input of the network; got {other!r}")
+            raise InvalidModel(
+                "a further input must be like mask=1x16:int64, with the name of an input of the"
+                f" network; got {other!r}"
+            )
         further[name] = _parse_tensor_spec(shape, kind or "float32")
     return _parse_tensor_spec(first, dtype), further
 
 
 def _parse_tensor_spec(shape: str, dtype: str) -> TensorSpec:
-    """Read a shape like "1x3x64x64".  Raises InvalidModel for another text, and for a type that cannot be sent."""
+    """Read a shape like "1x3x64x64".
+
+    Raises InvalidModel for another text, and for a type that cannot be sent.
+    """
     if not re.fullmatch(r"[1-9]\d*(x[1-9]\d*)*", shape):
-        raise InvalidModel(f"a shape is whole numbers joined by x, batch first, like 1x3x64x64; got {shape!r}")
+        raise InvalidModel(
+            f"a shape is whole numbers joined by x, batch first, like 1x3x64x64; got {shape!r}"
+        )
     try:
-        return msgspec.convert({"shape": [int(extent) for extent in shape.split("x")], "dtype": dtype}, TensorSpec)
+        return msgspec.convert(
+            {"shape": [int(extent) for extent in shape.split("x")], "dtype": dtype}, TensorSpec
+        )
     except msgspec.ValidationError as exc:
         raise InvalidModel(f"an input of {dtype} [{shape}] cannot be sent: {exc}") from exc
 
@@ -100,14 +122,20 @@ def make_default_name(target: str, source: str, num_exits: int = 0) -> str:
     return f"{target.rpartition(':')[2]}{exits}@{Path(source).resolve().name}"
 
 
-def add_variant(spec: ModelSpec, variant: str, flops_share: float | None, name: str = "") -> ModelSpec:
-    """The specification of a trained model with a further variant, or with another share of FLOPs for a variant that it has.
+def add_variant(
+    spec: ModelSpec, variant: str, flops_share: float | None, name: str = ""
+) -> ModelSpec:
+    """The specification of a trained model with a further variant, or with another share of FLOPs
+    for a variant that it has.
 
-    Without `name`, a model of the zoo gets a new name and others keep theirs.  Raises InvalidConfig for a model that is not trained, and
-    for a share of FLOPs with a variant that takes none.
+    Without `name`, a model of the zoo gets a new name and others keep theirs. Raises InvalidConfig
+    for a model that is not trained, and for a share of FLOPs with a variant that takes none.
     """
     if spec.dataset is None:
-        raise InvalidConfig(f"{spec.name!r} is not trained, so it cannot be compressed; build it with --data first")
+        raise InvalidConfig(
+            f"{spec.name!r} is not trained, so it cannot be compressed; build it with --data first"
+        )
+
     form = parse_variant(variant).form
     shares = spec.flops_shares | ({form: flops_share} if flops_share is not None else {})
     return replace(

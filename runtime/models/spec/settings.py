@@ -1,4 +1,6 @@
-"""The settings that say how a model's input is prepared and what its outputs mean, and where each one comes from."""
+"""The settings that say how a model's input is prepared and what its outputs mean, and where each
+one comes from.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +16,12 @@ ASSUMED = "assumed"
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a model that one source provides, such as the options or a file.  None means that the source gives no value.
+    """The settings of a model that one source provides, such as the options or a file.
 
-    `ImageSpec` (runtime/media/images.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
+    None means that the source gives no value.
+
+    `ImageSpec` (runtime/media/images.py) and `Reading` (runtime/artifacts/reading.py) explain the
+    values.
     """
 
     size: tuple[int, int] | None = None
@@ -45,14 +50,19 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Source(NamedTuple):
-    """Settings, and the label of their origin that the user sees, such as OPTION, ASSUMED or the name of a file."""
+    """Settings, and the label of their origin that the user sees, such as OPTION, ASSUMED or the
+    name of a file.
+    """
 
     origin: str
     settings: Settings
 
 
 def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
-    """Take each setting from the first source that has it.  Returns the merged settings, and the origin of each by its name."""
+    """Take each setting from the first source that has it.
+
+    Returns the merged settings, and the origin of each by its name.
+    """
     values = {}
     origins = {}
     for origin, settings in reversed(sources):

@@ -1,8 +1,9 @@
-"""Names of variants, such as `fp32`, `pruned` and `pruned+int8`: a form of the network, "+", and a form of its graph.
-`int8-160` is the variant `int8` for images whose longer side has 160 pixels.
+"""Names of variants, such as `fp32`, `pruned` and `pruned+int8`: a form of the network, "+", and a
+form of its graph. `int8-160` is the variant `int8` for images whose longer side has 160 pixels.
 
-To add a variant, add its name here, and a function to `compression.FORMS` or `graph_variants.VARIANTS`.  This module does not import torch
-or onnx, because the command line checks names without them.
+To add a variant, add its name here, and a function to `compression.FORMS` or
+`graph_variants.VARIANTS`. This module does not import torch or onnx, because the command line
+checks names without them.
 """
 
 from __future__ import annotations
@@ -21,18 +22,21 @@ FORM_NAMES = (
     "pruned",  # with fewer channels
     "slim",  # narrower, and trained by distillation; needs a factory with a parameter `width`
 )
-"""Forms of the network.  The first is left out of a variant's name."""
+"""Forms of the network. The first is left out of a variant's name."""
 DENSE = FORM_NAMES[0]
 GRAPH_NAMES = (
     "fp32",  # the graph as it was exported
     "fp16",  # weights and activations in float16
     "int8",  # quantised convolutions, matrix products and embeddings
 )
-"""Forms of the exported graph.  The first is left out of a variant's name, unless the name would be empty."""
+"""Forms of the exported graph.
+
+The first is left out of a variant's name, unless the name would be empty.
+"""
 SHARED_FORMS = ("pruned", "slim")
 """Forms for which the share of remaining FLOPs can be set."""
 VARIANT_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]{0,31}")
-"""Valid names, also those that a user gives to other models.  They are names of folders too."""
+"""Valid names, also those that a user gives to other models. They are names of folders too."""
 
 
 class VariantName(msgspec.Struct, frozen=True):
@@ -45,7 +49,10 @@ class VariantName(msgspec.Struct, frozen=True):
 
 
 def parse_variant(name: str) -> VariantName:
-    """Split a variant's name into the forms of network and graph.  Raises InvalidConfig for an invalid name."""
+    """Split a variant's name into the forms of network and graph.
+
+    Raises InvalidConfig for an invalid name.
+    """
     if (match := re.fullmatch(r"(\w+)-([1-9]\d{0,3})", name)) and match[1] in GRAPH_NAMES:
         return VariantName(DENSE, match[1], int(match[2]))
     first, _, second = name.partition("+")
@@ -55,6 +62,8 @@ def parse_variant(name: str) -> VariantName:
         return VariantName(first, GRAPH_NAMES[0])
     if first in FORM_NAMES[1:] and second in GRAPH_NAMES[1:]:
         return VariantName(first, second)
+
     raise InvalidConfig(
-        f"{describe_unknown_name('variant', name, (*GRAPH_NAMES, *FORM_NAMES[1:]))}, pairs like pruned+int8, and resolutions like int8-160"
+        f"{describe_unknown_name('variant', name, (*GRAPH_NAMES, *FORM_NAMES[1:]))}, pairs like"
+        " pruned+int8, and resolutions like int8-160"
     )

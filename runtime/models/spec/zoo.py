@@ -1,7 +1,8 @@
-"""`ModelSpec`, the recipe from which a model is built, and the zoo: the specifications of the models that come with drlctl.
+"""`ModelSpec`, the recipe from which a model is built, and the zoo: the specifications of the
+models that come with drlctl.
 
-runtime/models/build.py builds a model's folder from a specification.  runtime/models/added/ makes those of a user's networks.
-To add a model to the zoo, add a `ModelSpec` to `ZOO`.
+runtime/models/build.py builds a model's folder from a specification. runtime/models/added/ makes
+those of a user's networks. To add a model to the zoo, add a `ModelSpec` to `ZOO`.
 
 This module does not import torch, because nodes read specifications.
 """
@@ -35,22 +36,35 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of a network's training."""
 
     epochs: int
-    """Number of epochs.  With 0, the factory's network is used with its `weights`, without training."""
+    """Number of epochs.
+
+    With 0, the factory's network is used with its `weights`, without training.
+    """
     batch_size: int = 32
     learning_rate: float = 4e-3
-    """Peak of a one-cycle schedule.  Source: Smith & Topin, arXiv:1708.07120."""
+    """Peak of a one-cycle schedule. Source: Smith & Topin, arXiv:1708.07120."""
     new_layers_factor: float = 1.0
     """Factor on the learning rate of layers that are added to a pretrained network."""
     max_shift_pixels: int = 4
     """Augmentation: largest random shift of an image in each direction."""
     flip: bool = False
-    """Augmentation: images are mirrored left to right at random.  Useful for photographs, but not for digits or letters."""
+    """Augmentation: images are mirrored left to right at random.
+
+    Useful for photographs, but not for digits or letters.
+    """
     photographs: bool = False
-    """Augmentation for photographs in place of shifts: random parts, resized, with other brightness and contrast.  They are smaller than
-    the whole images if the network allows that.  This saves work, and the accuracy on whole images is as high.
-    Source: Touvron et al., "Fixing the train-test resolution discrepancy", NeurIPS 2019."""
+    """Augmentation for photographs in place of shifts: random parts, resized, with other brightness
+    and contrast.
+
+    They are smaller than the whole images if the network allows that. This saves work, and the
+    accuracy on whole images is as high.
+    Source: Touvron et al., "Fixing the train-test resolution discrepancy", NeurIPS 2019.
+    """
     label_smoothing: float = 0.0
-    """Share of each label that is spread over all classes.  Source: Szegedy et al., arXiv:1512.00567, section 7."""
+    """Share of each label that is spread over all classes.
+
+    Source: Szegedy et al., arXiv:1512.00567, section 7.
+    """
     frozen_share: float = 0.0
     """Share of the network's FLOPs, counted from the input, whose layers are frozen."""
     seed: int = 0
@@ -73,64 +87,102 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     factory: str | None = None
     """`package.module:factory`, a callable that returns a torch `nn.Module`."""
     weights: str | None = None
-    """Imported file with parameters for the factory's network (safetensors).  Its name is its SHA-256."""
+    """Imported file with parameters for the factory's network (safetensors).
+
+    Its name is its SHA-256.
+    """
     graph: str | None = None
-    """Imported ONNX file, in place of a factory.  Its name is its SHA-256."""
+    """Imported ONNX file, in place of a factory. Its name is its SHA-256."""
     arguments: dict[str, Any] = {}
     """Keyword arguments of the factory, as JSON values."""
     input: TensorSpec
     """Shape and dtype of the input, with a batch of one."""
     input_name: str | None = None
-    """Name of the input.  A factory's network gets it as this keyword argument.  None: by position."""
+    """Name of the input.
+
+    A factory's network gets it as this keyword argument. None: by position.
+    """
     variants: tuple[str, ...]
-    """Names such as `pruned+int8`.  A variant's form, here `pruned`, is how its network is derived; DENSE is the network as it is."""
+    """Names such as `pruned+int8`.
+
+    A variant's form, here `pruned`, is how its network is derived; DENSE is the network as it is.
+    """
     other_models: dict[str, OtherModel] = {}
     """Further variants by name."""
     example: str | None = None
-    """Imported file with inputs (npz), for a model without a data set.  None: inputs are random."""
+    """Imported file with inputs (npz), for a model without a data set. None: inputs are random."""
     further_inputs: dict[str, TensorSpec] = {}
-    """Name -> shape and dtype, for networks with several inputs, such as a mask.  The names are those of the ONNX graph's inputs, or of
-    keyword arguments of `forward`."""
+    """Name -> shape and dtype, for networks with several inputs, such as a mask.
+
+    The names are those of the ONNX graph's inputs, or of
+    keyword arguments of `forward`.
+    """
     own_inputs: tuple[TensorType, ...] = ()
-    """The input types that a user's added network declares; else empty.  `input` and `further_inputs` are those of a typical request."""
+    """The input types that a user's added network declares; else empty.
+
+    `input` and `further_inputs` are those of a typical request.
+    """
     own_outputs: tuple[TensorType, ...] = ()
     pooling: tuple[str, ...] = ()
-    """How a sentence embedding follows from a factory's network (runtime/models/graph/pooling.py).  An imported graph contains this."""
+    """How a sentence embedding follows from a factory's network (runtime/models/graph/pooling.py).
+
+    An imported graph contains this.
+    """
     has_exits: bool = False
     """Whether the outputs of a network that a user has added are exits, the shallowest first."""
     dataset: str | None = None
-    """Name or path of the data set for training and accuracies, a folder or a file of arrays.  None: the model is not trained, and inputs
-    are random."""
+    """Name or path of the data set for training and accuracies, a folder or a file of arrays.
+
+    None: the model is not trained, and inputs
+    are random.
+    """
     labels: Literal["data", "network"] = "data"
-    """"network": the data have no labels, so the predictions of the untouched network are used, and accuracy is agreement with it."""
+    """"network": the data have no labels, so the predictions of the untouched network are used, and
+    accuracy is agreement with it.
+    """
     prediction_type: str | None = msgspec.field(name="answer", default=None)
-    """Kind of the network's prediction (runtime/inference/quality.py).  None: classes, if it returns logits [1, C]."""
+    """Kind of the network's prediction (runtime/inference/quality.py).
+
+    None: classes, if it returns logits [1, C].
+    """
     reading: Reading = Reading()
     """How the network's outputs are turned into a prediction."""
     classes: tuple[str, ...] = ()
-    """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
+    """Names of the network's outputs, among which the data set has its classes.
+
+    Empty: they are the data set's classes.
+    """
     images: ImageSpec | None = msgspec.field(name="pictures", default=None)
-    """Preparation of images.  None: they have the size of the input, and need no normalisation."""
+    """Preparation of images. None: they have the size of the input, and need no normalisation."""
     text: TextInput | None = None
     """The tokenizer of a network that takes plain text."""
     sampling_rate_hz: int = 0
-    """Sampling rate of the sounds, for a network whose input is audio samples.  0: the data are not sounds."""
+    """Sampling rate of the sounds, for a network whose input is audio samples. 0: the data are not
+    sounds.
+    """
     standardises_sounds: bool = False
     metadata: dict[str, str] = {}
     origins: dict[str, str] = {}
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    """Signs that the model's settings are wrong.
-    `Manifest` (runtime/artifacts/manifest.py) explains `standardises_sounds`, `metadata`, `origins` and `notes`."""
+    """Signs that the model's settings are wrong. `Manifest` (runtime/artifacts/manifest.py)
+    explains `standardises_sounds`, `metadata`, `origins` and `notes`.
+    """
     fit: FitSpec = FitSpec(epochs=0)
-    """Settings of the training.  If the model has no data set, they are the defaults for training it on a user's data."""
+    """Settings of the training.
+
+    If the model has no data set, they are the defaults for training it on a user's data.
+    """
     exit_weights: tuple[float, ...] = ()
-    """Weight of each exit in the training loss.  Empty: 1 each."""
+    """Weight of each exit in the training loss. Empty: 1 each."""
     new_head: bool = False
     """Whether an untrained layer for the classes of the data replaces the network's last one."""
     fitted_classes: tuple[str, ...] = ()
-    """The classes of the training job that produced `weights`.  If set, only added exits and variants are trained here, not the network.
-    `classes` still names the classes of the data set."""
+    """The classes of the training job that produced `weights`.
+
+    If set, only added exits and variants are trained here, not the network.
+    `classes` still names the classes of the data set.
+    """
     num_exits: int = 0
     """Number of early exits that are added to a network without any."""
     scale_pixels: bool = False
@@ -138,9 +190,12 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     flops_shares: dict[str, float] = {}
     """Form -> share of the network's FLOPs that it keeps, if not the default."""
     cuts: tuple[str, ...] = ()
-    """Submodules after which the network is cut.  Empty: cuts are chosen automatically."""
+    """Submodules after which the network is cut. Empty: cuts are chosen automatically."""
     max_stages: int = 8
-    """Largest number of stages with automatic cuts.  A network with more exits has one stage for each exit."""
+    """Largest number of stages with automatic cuts.
+
+    A network with more exits has one stage for each exit.
+    """
     data_sha256: str | None = None
     """Hash of the data set's files, if it is a path."""
     source_hash: str = ""
@@ -158,8 +213,12 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_trained_here(self) -> bool:
-        """Whether building the model includes a training: of the network itself, or of a form other than DENSE."""
-        return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != DENSE for name in self.variants))
+        """Whether building the model includes a training: of the network itself, or of a form other
+        than DENSE.
+        """
+        return self.has_labels and (
+            self.fit.epochs > 0 or any(parse_variant(name).form != DENSE for name in self.variants)
+        )
 
     @property
     def is_untouched(self) -> bool:
@@ -169,41 +228,74 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_shipped(self) -> bool:
         """Whether both the network and its data come with drlctl."""
-        return self.factory is not None and self.factory.startswith("drlctl.") and not self.own_inputs and self.data_sha256 is None
+        return (
+            self.factory is not None
+            and self.factory.startswith("drlctl.")
+            and not self.own_inputs
+            and self.data_sha256 is None
+        )
 
     def __post_init__(self) -> None:
         if NAME_PATTERN.fullmatch(self.name) is None:
             raise InvalidConfig(
-                f"a model's name must have 1 to 64 letters, digits and . _ @ + -, and begin with a letter or digit; got {self.name!r}"
+                "a model's name must have 1 to 64 letters, digits and . _ @ + -, and begin with a"
+                f" letter or digit; got {self.name!r}"
             )
         if (self.factory is None) == (self.graph is None) or (self.weights and self.graph):
-            raise InvalidConfig(f"{self.name}: a model needs a factory, with or without weights, or else an ONNX graph")
+            raise InvalidConfig(
+                f"{self.name}: a model needs a factory, with or without weights, or else an ONNX"
+                " graph"
+            )
+
         forms = [parse_variant(variant).form for variant in self.variants]
         if not forms or len(set(self.variants)) != len(forms):
             names = ", ".join(self.variants) or "none"
-            raise InvalidConfig(f"{self.name}: variants must have at least one name and none twice, got {names}")
+            raise InvalidConfig(
+                f"{self.name}: variants must have at least one name and none twice, got {names}"
+            )
+
         for index, parts in enumerate(map(parse_variant, self.variants)):
             if parts.side and not {"fp32", parts.graph} <= set(self.variants[:index]):
-                raise InvalidConfig(f"{self.name}: {self.variants[index]} is made from {parts.graph}; list that and fp32 before it")
+                raise InvalidConfig(
+                    f"{self.name}: {self.variants[index]} is made from {parts.graph}; list that and"
+                    " fp32 before it"
+                )
+
         if self.other_models and not (self.dataset and "fp32" in self.variants):
-            raise InvalidConfig("--variant needs the variant fp32, and examples to compare them on; give --unlabelled or --data")
+            raise InvalidConfig(
+                "--variant needs the variant fp32, and examples to compare them on; give"
+                " --unlabelled or --data"
+            )
         if set(forms) != {DENSE} and (not self.dataset or self.graph or self.labels == "network"):
             raise InvalidConfig(
-                f"{self.name}: variants that are trained need a factory and labelled data, got {', '.join(self.variants)}; without them"
-                f" there are {', '.join(GRAPH_NAMES)}"
+                f"{self.name}: variants that are trained need a factory and labelled data, got"
+                f" {', '.join(self.variants)}; without them there are {', '.join(GRAPH_NAMES)}"
             )
         if self.dataset and self.fit.epochs and not (self.has_labels and self.factory):
-            raise InvalidConfig(f"{self.name}: only the network of a factory can be trained, on labelled data; use 0 epochs")
+            raise InvalidConfig(
+                f"{self.name}: only the network of a factory can be trained, on labelled data; use"
+                " 0 epochs"
+            )
         if self.dataset and not self.fit.epochs and "slim" in forms:
-            raise InvalidConfig(f"{self.name}: a slim variant is trained from scratch, so it needs epochs; use pruned instead")
+            raise InvalidConfig(
+                f"{self.name}: a slim variant is trained from scratch, so it needs epochs; use"
+                " pruned instead"
+            )
         if self.further_inputs and self.is_trained_here:
-            raise InvalidConfig(f"{self.name}: only a network with one input can be trained here, got {', '.join(self.inputs)}")
+            raise InvalidConfig(
+                f"{self.name}: only a network with one input can be trained here, got"
+                f" {', '.join(self.inputs)}"
+            )
         if len(self.own_outputs) > 1 and self.is_trained_here:
-            raise InvalidConfig(f"{self.name}: only a network with one output, or with --exits, can be trained here")
+            raise InvalidConfig(
+                f"{self.name}: only a network with one output, or with --exits, can be trained here"
+            )
+
         for form, share in self.flops_shares.items():
             if form not in SHARED_FORMS or not 0 < share < 1:
                 raise InvalidConfig(
-                    f"{self.name}: flops_shares must have {' or '.join(SHARED_FORMS)} and a share between 0 and 1, got {form!r} and {share}"
+                    f"{self.name}: flops_shares must have {' or '.join(SHARED_FORMS)} and a share"
+                    f" between 0 and 1, got {form!r} and {share}"
                 )
 
 
@@ -211,11 +303,21 @@ SMALL_BATCH = 32
 """Largest batch for a small data set, and for a network that is trained already."""
 IMAGES = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
 """Training settings for small images and data sets of about ten thousand of them."""
-TRANSFER = FitSpec(epochs=8, learning_rate=2e-3, new_layers_factor=5.0, flip=True, photographs=True, label_smoothing=0.1, frozen_share=0.5)
+TRANSFER = FitSpec(
+    epochs=8,
+    learning_rate=2e-3,
+    new_layers_factor=5.0,
+    flip=True,
+    photographs=True,
+    label_smoothing=0.1,
+    frozen_share=0.5,
+)
 """Training settings for a pretrained network and photographs."""
 
 
-def _specify_untrained(name: str, factory: str, shape: tuple[int, ...], **arguments: Any) -> ModelSpec:
+def _specify_untrained(
+    name: str, factory: str, shape: tuple[int, ...], **arguments: Any
+) -> ModelSpec:
     return ModelSpec(
         name=name,
         factory=f"drlctl.runtime.models.networks.{factory}",
@@ -227,7 +329,10 @@ def _specify_untrained(name: str, factory: str, shape: tuple[int, ...], **argume
 
 
 ZOO_VERSION = 2
-"""Raise it if a change to networks, data, training or building changes a model of the zoo.  Hosts then build these models again."""
+"""Raise it if a change to networks, data, training or building changes a model of the zoo.
+
+Hosts then build these models again.
+"""
 
 
 def _specify_compact(name: str, factory: str, epochs: int = 0) -> ModelSpec:
@@ -256,13 +361,23 @@ ZOO: dict[str, ModelSpec] = {
     "digits-compact": _specify_compact("digits-compact", "compact_cnn"),
     "digits-mlp": _specify_compact("digits-mlp", "compact_mlp"),
     "digits-pretrained": _specify_compact("digits-pretrained", "compact_cnn", epochs=2),
-    "efficientnet-lite0": _specify_untrained("efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)),
-    "efficientnet-lite1": _specify_untrained("efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1),
+    "efficientnet-lite0": _specify_untrained(
+        "efficientnet-lite0", "efficientnet:efficientnet_lite", (1, 3, 224, 224)
+    ),
+    "efficientnet-lite1": _specify_untrained(
+        "efficientnet-lite1", "efficientnet:efficientnet_lite", (1, 3, 240, 240), depth=1.1
+    ),
     "efficientnet-lite2": _specify_untrained(
-        "efficientnet-lite2", "efficientnet:efficientnet_lite", (1, 3, 260, 260), width=1.1, depth=1.2
+        "efficientnet-lite2",
+        "efficientnet:efficientnet_lite",
+        (1, 3, 260, 260),
+        width=1.1,
+        depth=1.2,
     ),
     "generator": _specify_untrained("generator", "generator:generator", (1, 100)),
     "lstm": _specify_untrained("lstm", "lstm:lstm", (1, 1, 32, 32)),
-    "mobilenet-v2": _specify_untrained("mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)),
+    "mobilenet-v2": _specify_untrained(
+        "mobilenet-v2", "efficientnet:mobilenet_v2", (1, 3, 224, 224)
+    ),
     "resnet": _specify_untrained("resnet", "resnet:resnet", (1, 3, 32, 32)),
 }

@@ -1,1 +1,4 @@
-"""Features that plug into a node (runtime/core/plugins.py). They import the core, and the core imports none of them."""
+"""Features that plug into a node (runtime/core/plugins.py).
+
+They import the core, and the core imports none of them.
+"""

@@ -1,7 +1,9 @@
-"""The auditor of a device: it computes a sample of the degraded responses again exactly, and withdraws a choice that has collapsed.
+"""The auditor of a device: it computes a sample of the degraded responses again exactly, and
+withdraws a choice that has collapsed.
 
-An audit is a request of the device itself, with the privacy limit of the original. It waits until the machines are idle, and gives way
-to requests. But a site degrades when it is busy, so after many unchecked responses the next audit is urgent, and nothing overtakes it.
+An audit is a request of the device itself, with the privacy limit of the original. It waits until
+the machines are idle, and gives way to requests. But a site degrades when it is busy, so after many
+unchecked responses the next audit is urgent, and nothing overtakes it.
 
 Responses of cascades are audited even if they are not degraded, but only the urgent share.
 Such audits recalibrate the cascade, which is therefore never withdrawn.
@@ -44,17 +46,27 @@ from drlctl.runtime.transport.codecs.payload import Payload, unpack
 SAMPLED_SHARE = 0.2
 MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 40, 200
-"""Numbers of degraded responses without an audit after which the next one is urgent, and after which the device reports a risk.
+"""Numbers of degraded responses without an audit after which the next one is urgent, and after
+which the device reports a risk.
 
-The first shrinks as the suspicion of a choice grows."""
+The first shrinks as the suspicion of a choice grows.
+"""
 MAX_DELAY = 10
-"""An urgent audit that needs the device waits for a gap between requests, but at most for this many more degraded responses."""
+"""An urgent audit that needs the device waits for a gap between requests, but at most for this many
+more degraded responses.
+"""
 UNKNOWN_AGREEMENT = 0.5
 """Expected of a choice that the build has not measured."""
 LOW_DEBT = 0.25
-"""Limit of an account's debt.  Above it, audits stay on the device (traffic account), or only urgent ones run (energy account)."""
+"""Limit of an account's debt.
+
+Above it, audits stay on the device (traffic account), or only urgent ones run (energy account).
+"""
 MAX_VERSIONS = 32
-"""Number of model versions whose audits the ledger keeps.  The least recently used one is dropped."""
+"""Number of model versions whose audits the ledger keeps.
+
+The least recently used one is dropped.
+"""
 DEADLINE_S = 30.0
 
 
@@ -91,8 +103,14 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         """Take the withdrawn choices from the allowance of a request's model."""
         if request.hosted.version in self._ledger.audits:
             allowance = self._node.limits.allowance
-            withdrawn = [choice for choice, log in self._ledger.audits[request.hosted.version].items() if log.withdrawn_s]
-            request.hosted.allowance = replace(allowance, withdrawn=allowance.withdrawn.union(withdrawn))
+            withdrawn = [
+                choice
+                for choice, log in self._ledger.audits[request.hosted.version].items()
+                if log.withdrawn_s
+            ]
+            request.hosted.allowance = replace(
+                allowance, withdrawn=allowance.withdrawn.union(withdrawn)
+            )
         return inspection
 
     def on_end(self, request: DeviceRequest, computed: Attempt | None, at_s: float) -> None:
@@ -113,19 +131,28 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         if (self._ledger.audits or self._waiting) and isinstance(event, Tick):
             for logs in self._ledger.audits.values():
                 for log in logs.values():
-                    log.withdrawn_s = max(0.0, log.withdrawn_s - max(0.0, event.at_s - self._ticked_at_s))
+                    log.withdrawn_s = max(
+                        0.0, log.withdrawn_s - max(0.0, event.at_s - self._ticked_at_s)
+                    )
             self._ticked_at_s = event.at_s
             if self._waiting:
                 self._begin_next(event.at_s)
         return ()
 
     def _sample(self, request: DeviceRequest, plan: Plan) -> None:
-        # An audit needs a policy's decisions to choose from.  The inputs of an experiment tell nothing about the application's.
-        if request.policy is None or request.caller.has_episode or request.submit.decision is not None:
+        # An audit needs a policy's decisions to choose from. The inputs of an experiment tell
+        # nothing about the application's.
+        if (
+            request.policy is None
+            or request.caller.has_episode
+            or request.submit.decision is not None
+        ):
             return
         if request.response is None or request.response.reused != "no":
             return
-        is_degraded = request.hosted.classify(request.cascade or plan.decision) == LossLevel.DEGRADED
+        is_degraded = (
+            request.hosted.classify(request.cascade or plan.decision) == LossLevel.DEGRADED
+        )
         if not is_degraded and request.cascade is None:
             return
 
@@ -148,25 +175,42 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         return audits[version].setdefault(sample.choice, AuditLog())
 
     def _begin_next(self, at_s: float) -> None:
-        """Audit the newest sample.  Unless it is urgent, it waits until the device has no requests and little energy debt."""
+        """Audit the newest sample.
+
+        Unless it is urgent, it waits until the device has no requests and little energy debt.
+        """
         if self._running is not None or self._node.is_stopping:
             return
         energy = self._ledger.balance.energy
         is_urgent = self._is_urgent(self._waiting[-1])
-        if is_used_up(energy) or (not is_urgent and (self._device.requests or measure_debt(energy) > LOW_DEBT)):
+        if is_used_up(energy) or (
+            not is_urgent and (self._device.requests or measure_debt(energy) > LOW_DEBT)
+        ):
             return
+
         self._audited = self._waiting.pop()
         original = self._audited.request
         assert original.policy is not None
         hosted = original.hosted
-        decisions = [one for one in original.policy.decisions if hosted.classify(one) == LossLevel.EXACT]
+        decisions = [
+            one for one in original.policy.decisions if hosted.classify(one) == LossLevel.EXACT
+        ]
         times_s = {one: self._expect_s(original, one, is_urgent, at_s) for one in decisions}
-        if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
+        if (
+            min(times_s.values(), default=math.inf) > DEADLINE_S
+            or hosted not in self._node.models.held.values()
+        ):
             return
+
         decision = min(decisions, key=times_s.__getitem__)
-        if hosted.plan(decision).top == DEVICE and self._device.requests and not self._is_urgent(self._audited, MAX_DELAY):
+        if (
+            hosted.plan(decision).top == DEVICE
+            and self._device.requests
+            and not self._is_urgent(self._audited, MAX_DELAY)
+        ):
             self._waiting.append(self._audited)
             return
+
         caller = self._node.clients.find(b"auditor", 0)
         self._running = DeviceRequest(
             request_id=make_local_id(caller.number, next(self._ids)),
@@ -190,61 +234,113 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         )
         self._device.own_requests.append(self._running)
 
-    def _expect_s(self, original: DeviceRequest, decision: Decision, is_urgent: bool, at_s: float) -> float:
+    def _expect_s(
+        self, original: DeviceRequest, decision: Decision, is_urgent: bool, at_s: float
+    ) -> float:
         """The duration of an audit with this decision; infinite if it may not use the servers."""
         attempt = Attempt(original, original.hosted.plan(decision))
         estimate = self._node.pipeline.estimator.update(attempt, self._node.peers.upstream, at_s)
         if attempt.plan.top > DEVICE:
             up = self._node.peers.up
             servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
-            is_private = original.hosted.manifest.get_similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
-            if up is None or len(servers) < attempt.plan.top or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
+            is_private = original.hosted.manifest.get_similarity(decision) > min(
+                original.max_similarity, self._node.limits.max_similarity
+            )
+            if (
+                up is None
+                or len(servers) < attempt.plan.top
+                or is_private
+                or measure_debt(self._ledger.balance.traffic) > LOW_DEBT
+            ):
                 return math.inf
             sending_s = estimate.uplink_bytes / up.estimate.rate_bytes_per_s
-            if not is_urgent and (sending_s > original.submit.deadline_s / 4 or any(server.num_waiting for server in servers)):
+            if not is_urgent and (
+                sending_s > original.submit.deadline_s / 4
+                or any(server.num_waiting for server in servers)
+            ):
                 return math.inf
         return estimate.expected_at_s - at_s
 
     def _compare(self, sample: _Sample, exact_outputs: Payload) -> None:
-        """Record whether a response agrees with the exact one.  An image in which neither finds anything is no agreement."""
+        """Record whether a response agrees with the exact one.
+
+        An image in which neither finds anything is no agreement.
+        """
         hosted = sample.request.hosted
         served = _summarise(sample.request, sample.outputs)
         exact = _summarise(sample.request, exact_outputs)
         if served is None or exact is None:
             return
+
         self._node.counters["audits"] += 1
         del self._unchecked[hosted.version]
-        if hosted.manifest.prediction_type in (BOXES, LABELS) and not (served.prediction.any() or exact.prediction.any()):
+        if hosted.manifest.prediction_type in (BOXES, LABELS) and not (
+            served.prediction.any() or exact.prediction.any()
+        ):
             return
+
         kind = KINDS[hosted.manifest.prediction_type]
         credit = kind.credit(kind.compare(served.prediction, exact.prediction))
-        error = None if served.confidence is None or exact.confidence is None else min(1.0, abs(served.confidence - exact.confidence))
+        error = (
+            None
+            if served.confidence is None or exact.confidence is None
+            else min(1.0, abs(served.confidence - exact.confidence))
+        )
         log = self._find_log(sample)
         is_calibrated = sample.request.cascade is not None
-        log.add(credit, error, None if is_calibrated else estimate_agreement(hosted.manifest, sample.plan.decision) or UNKNOWN_AGREEMENT)
+        log.add(
+            credit,
+            error,
+            None
+            if is_calibrated
+            else estimate_agreement(hosted.manifest, sample.plan.decision) or UNKNOWN_AGREEMENT,
+        )
         self._ledger.has_news |= bool(log.withdrawn_s)
 
     def view_goal(self) -> list[GoalView]:
-        """The share of degraded responses, and their audits; empty if graceful degradation is off."""
+        """The share of degraded responses, and their audits.
+
+        The result is empty if graceful degradation is off.
+        """
         goals = self._node.limits.goals
         if not goals.degrade:
             return []
+
         versions = self._node.models.versions
         audits = [
-            AuditView(model, choice, len(log.agreed), fmean(log.agreed), log.mean_confidence_error, bool(log.withdrawn_s))
+            AuditView(
+                model,
+                choice,
+                len(log.agreed),
+                fmean(log.agreed),
+                log.mean_confidence_error,
+                bool(log.withdrawn_s),
+            )
             for model, version in versions.items()
             for choice, log in self._ledger.audits.get(version, {}).items()
             if log.agreed
         ]
         audits.sort(key=lambda each: (not each.is_withdrawn, -each.num_audited))
         num_unchecked = max(self._unchecked[version] for version in versions.values())
-        note = f"the last {num_unchecked} could not be audited" if num_unchecked >= BLIND_AFTER else ""
+        note = (
+            f"the last {num_unchecked} could not be audited" if num_unchecked >= BLIND_AFTER else ""
+        )
         balance = self._ledger.balance
         share = balance.degraded.total / max(1.0, balance.responses.total)
         state: GoalState = "at risk" if note or any(each.is_withdrawn for each in audits) else "met"
         if min(share, 1.0) > goals.max_degraded:
             state = "violated"
-        return [GoalView("max_degraded", state, goals.max_degraded, share, note=note, audits=tuple(audits[:MAX_AUDIT_VIEWS]))]
+
+        return [
+            GoalView(
+                "max_degraded",
+                state,
+                goals.max_degraded,
+                share,
+                note=note,
+                audits=tuple(audits[:MAX_AUDIT_VIEWS]),
+            )
+        ]
 
 
 class _Summary(NamedTuple):
@@ -254,20 +350,31 @@ class _Summary(NamedTuple):
 
 
 def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
-    """The part of a response that is compared; None if it is not of the model's kind.  Of a batch, one example is compared."""
+    """The part of a response that is compared; None if it is not of the model's kind.
+
+    Of a batch, one example is compared.
+    """
     manifest = request.hosted.manifest
-    kind = KINDS[manifest.prediction_type] if request.wants_objects else make_prediction_kind(manifest)
+    kind = (
+        KINDS[manifest.prediction_type] if request.wants_objects else make_prediction_kind(manifest)
+    )
     try:
-        tensors = omit_outputs(unpack(outputs).tensors, request.omitted)  # an older server sends all
+        # An older server sends all.
+        tensors = omit_outputs(unpack(outputs).tensors, request.omitted)
         if request.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
         batch = request.payload.specs[0].shape[:1]  # (number of rows,), or () for a scalar
-        if manifest.input.shape[:1] == (1,) and batch > (1,) and not manifest.is_file(request.payload.specs):
+        if (
+            manifest.input.shape[:1] == (1,)
+            and batch > (1,)
+            and not manifest.is_file(request.payload.specs)
+        ):
             row = request.request_id % batch[0]
             tensors = [tensor[[row]] if tensor.shape[:1] == batch else tensor for tensor in tensors]
         prediction = kind.summarise(tensors)
     except (InvalidInput, MalformedMessage):
         return None
+
     if manifest.prediction_type == BOXES:
         return _Summary(prediction, float(prediction[:, 5].max(initial=0)))
     _, confidence = find_best_class(manifest, tensors) or (None, None)

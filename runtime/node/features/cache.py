@@ -1,10 +1,13 @@
-"""The result cache of a node: it has a request's input fingerprinted, looks its response up, and stores the computed one.
+"""The result cache of a node: it has a request's input fingerprinted, looks its response up, and
+stores the computed one.
 
-An entry's key has two parts. The question is all that determines a response besides the input, such as model, variant and exit.
-The fingerprint is a digest of the input, and perhaps a sketch: a few bits that are alike for similar inputs.
+An entry's key has two parts. The question is all that determines a response besides the input, such
+as model, variant and exit. The fingerprint is a digest of the input, and perhaps a sketch: a few
+bits that are alike for similar inputs.
 
-Raw inputs may be answered with results of similar inputs, within the configured distance. The tensors of a cut are answered only with
-results of equal tensors, because that distance is calibrated on images.
+Raw inputs may be answered with results of similar inputs, within the configured distance. The
+tensors of a cut are answered only with results of equal tensors, because that distance is
+calibrated on images.
 """
 
 from __future__ import annotations
@@ -29,7 +32,10 @@ from drlctl.runtime.transport.codecs.payload import pack, try_unpack
 
 
 class RequestCache(Extension, RequestHook[Request]):
-    """Cached responses by question and input. The tensors of an entry are those of the response, and the index of their exit."""
+    """Cached responses by question and input.
+
+    The tensors of an entry are those of the response, and the index of their exit.
+    """
 
     handles = (EpisodeBegan,)
 
@@ -44,33 +50,70 @@ class RequestCache(Extension, RequestHook[Request]):
         if request.fresh:
             return inspection
         manifest = request.hosted.manifest
-        by_similarity = self._max_distance is not None and self._max_distance <= self._node.limits.max_distances.get(self._tier, math.inf)
+        by_similarity = (
+            self._max_distance is not None
+            and self._max_distance <= self._node.limits.max_distances.get(self._tier, math.inf)
+        )
+
         # Sketches ignore scale and offset, so a user's own network gets them only for images.
-        has_sketch = by_similarity and request.has_typical_input and (manifest.images is not None or not manifest.own_inputs)
-        return replace(inspection, digest=True, sketcher=Sketcher(manifest.inputs) if has_sketch else None)
+        has_sketch = (
+            by_similarity
+            and request.has_typical_input
+            and (manifest.images is not None or not manifest.own_inputs)
+        )
+        return replace(
+            inspection, digest=True, sketcher=Sketcher(manifest.inputs) if has_sketch else None
+        )
 
     def answer(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:
         """The cached response. The decision is part of the key."""
         if decision is None or request.inspected is None or request.inspected.fingerprint is None:
             return None
-        hit = self._cache.lookup(_make_question(request, decision), request.inspected.fingerprint, at_s)
+        hit = self._cache.lookup(
+            _make_question(request, decision), request.inspected.fingerprint, at_s
+        )
         if hit is None:
             return None
+
         *response, exit = hit.tensors
-        return Response(pack(response), int(exit), "cache-exact" if hit.kind == "exact" else "cache-similar", self._tier)
+        return Response(
+            pack(response),
+            int(exit),
+            "cache-exact" if hit.kind == "exact" else "cache-similar",
+            self._tier,
+        )
 
     def on_end(self, request: Request, computed: Attempt | None, at_s: float) -> None:
-        """Store a response that was computed here or upstream. One from a cache is not stored again, so that errors do not spread.
+        """Store a response that was computed here or upstream.
 
-        Responses of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
+        One from a cache is not stored again, so that errors do not spread.
+
+        Responses of a wrong exit, of a wrong size, or with values that are not finite are not
+        stored either.
         """
         fingerprint = request.inspected.fingerprint if request.inspected is not None else None
-        if fingerprint is None or computed is None or not isinstance(response := computed.end, Response) or response.reused != "no":
+        if (
+            fingerprint is None
+            or computed is None
+            or not isinstance(response := computed.end, Response)
+            or response.reused != "no"
+        ):
             return
+
         question = _make_question(request, computed.plan.decision)
         result = try_unpack(response.outputs)
-        if result and _fits(request.hosted.manifest, question, result) and _may_answer(question, response.exit):
-            self._cache.store(question, fingerprint, [*result, np.array(response.exit)], at_s, owner=extract_client(request.request_id))
+        if (
+            result
+            and _fits(request.hosted.manifest, question, result)
+            and _may_answer(question, response.exit)
+        ):
+            self._cache.store(
+                question,
+                fingerprint,
+                [*result, np.array(response.exit)],
+                at_s,
+                owner=extract_client(request.request_id),
+            )
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Remove the responses of a client that starts an episode, or all of them."""
@@ -80,7 +123,11 @@ class RequestCache(Extension, RequestHook[Request]):
 
     def describe(self, status: StatusReport, at_s: float) -> StatusReport:
         """Add the totals since the start to the counters, as `cache_*`."""
-        return replace(status, counters=status.counters | {f"cache_{name}": value for name, value in self._cache.counters.items()})
+        return replace(
+            status,
+            counters=status.counters
+            | {f"cache_{name}": value for name, value in self._cache.counters.items()},
+        )
 
 
 def _make_question(request: Request, decision: Decision) -> Question:
@@ -98,7 +145,14 @@ def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> 
     if question.wants_objects:
         return are_objects(tensors)
     if manifest.own_outputs:
-        return is_prediction(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors, question.omitted)
+        return is_prediction(
+            manifest,
+            next(iter(manifest.variants)),
+            len(manifest.exit_ends) - 1,
+            tensors,
+            question.omitted,
+        )
+
     num_classes = len(manifest.classes)
     fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
     return fits and all(np.isfinite(tensor).all() for tensor in tensors)

@@ -1,10 +1,13 @@
-"""Assign each request of a device to a release, which determines the model's version and the policy.
+"""Assign each request of a device to a release, which determines the model's version and the
+policy.
 
-In a canary, the release in use and the candidate take turns. A turn is a period in which one of them gets the requests, and the controller
-announces it. After MAX_TURN_REQUESTS in one turn the release in use takes over, in case the controller has failed.
+In a canary, the release in use and the candidate take turns. A turn is a period in which one of
+them gets the requests, and the controller announces it. After MAX_TURN_REQUESTS in one turn the
+release in use takes over, in case the controller has failed.
 
-A client prepares its input for one version, and names it. The device takes any version that it holds for its rollout, and each Outcome
-tells the client if the next request should have another. So clients follow the turns of a canary, and the change to a new release.
+A client prepares its input for one version, and names it. The device takes any version that it
+holds for its rollout, and each Outcome tells the client if the next request should have another. So
+clients follow the turns of a canary, and the change to a new release.
 """
 
 from __future__ import annotations
@@ -24,21 +27,35 @@ class Policies:
     def __init__(self, releases: Releases) -> None:
         self._releases = releases
         self._counted: tuple[object, int] = (None, 0)
-        """The `_turn_key` of the last request in a canary, and the number of requests with that key. Another key starts again from 0."""
+        """The `_turn_key` of the last request in a canary, and the number of requests with that
+        key.
+
+        Another key starts again from 0.
+        """
 
     def assign(self, model: str, version: str, *, takes_turns: bool = True) -> Assigned | None:
-        """The model and the policy for the next request; None if the device does not serve this model in this version.
+        """The model and the policy for the next request.
 
+        The result is None if the device does not serve this model in this version.
         `version`: empty for any. Without `takes_turns`, the request is no part of a canary.
         """
-        due, turn = self._find_due() if takes_turns and self._releases.rollout.turn else (self._releases.present, None)
+        due, turn = (
+            self._find_due()
+            if takes_turns and self._releases.rollout.turn
+            else (self._releases.present, None)
+        )
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)
             return Assigned(hosted, due.policies.get(model), turn)
-        # The release whose turn it is lacks this model or version. Another one may have it, but then the request is no part of a canary.
+
+        # The release whose turn it is lacks this model or version. Another one may have it, but
+        # then the request is no part of a canary.
         for release in self._releases.held:
-            if (hosted := release.models.get(model)) is not None and version in ("", hosted.version):
+            if (hosted := release.models.get(model)) is not None and version in (
+                "",
+                hosted.version,
+            ):
                 return Assigned(hosted, release.policies.get(model), None)
         return None
 
@@ -60,7 +77,11 @@ class Policies:
         """The release whose turn it is, and the number of that turn."""
         releases = self._releases
         turn = releases.rollout.turn
-        if turn is None or self._num_in_turn >= MAX_TURN_REQUESTS or (candidate := releases.candidate) is None:
+        if (
+            turn is None
+            or self._num_in_turn >= MAX_TURN_REQUESTS
+            or (candidate := releases.candidate) is None
+        ):
             return releases.present, None
         return candidate if turn.is_candidates else releases.present, turn.number
 

@@ -1,9 +1,10 @@
 """Frame filters for the streams that clients name.
 
-A stream is a sequence of frames, such as those of a camera. Its filter (runtime/inference/filter.py) compares each frame's thumbnail with
-that of the last processed frame. FrameFilter calls `check`, and repeats the kept `prediction` if the frame is unchanged.
-Otherwise the device computes the frame, and `record_response` keeps the response.
-Streams keeps the filters, and limits their number and memory.
+A stream is a sequence of frames, such as those of a camera. Its filter
+(runtime/inference/filter.py) compares each frame's thumbnail with that of the last processed frame.
+FrameFilter calls `check`, and repeats the kept `prediction` if the frame is unchanged. Otherwise
+the device computes the frame, and `record_response` keeps the response. Streams keeps the filters,
+and limits their number and memory.
 """
 
 from __future__ import annotations
@@ -26,13 +27,18 @@ from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 MAX_STREAMS = 256
-"""Most streams, because names come from clients. The one that has been silent for longest is removed first."""
+"""Most streams, because names come from clients.
+
+The one that has been silent for longest is removed first.
+"""
 MAX_OUTPUT_BYTES = 64 << 20
 """Total size of the outputs that streams keep."""
 
 
 class StreamName(NamedTuple):
-    """Streams of different clients, tenants, models or versions are separate, even if they have the same name."""
+    """Streams of different clients, tenants, models or versions are separate, even if they have the
+    same name.
+    """
 
     client: int
     tenant: str
@@ -116,22 +122,34 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
             return replace(inspection, thumbnail_side=self._streams.config.side)
         return inspection
 
-    def answer(self, request: DeviceRequest, decision: Decision | None, at_s: float) -> Response | None:
+    def answer(
+        self, request: DeviceRequest, decision: Decision | None, at_s: float
+    ) -> Response | None:
         """The last response of the stream, if the frame is unchanged. It needs no decision."""
         if decision is not None or request.inspected is None or request.inspected.thumbnail is None:
             return None
         name = _name_stream(request)
-        frame_at_s = request.arrived_at_s if request.submit.frame_at_s is None else request.submit.frame_at_s
+        frame_at_s = (
+            request.arrived_at_s if request.submit.frame_at_s is None else request.submit.frame_at_s
+        )
         result = self._streams.check(name, request.inspected.thumbnail, frame_at_s)
         if result.skip and (last := self._streams.answer(name)) is not None:
             return replace(last, reused="filter-unchanged", reused_at="device")
+
         self._checked[request] = result
         return None
 
     def on_end(self, request: DeviceRequest, computed: Attempt | None, at_s: float) -> None:
-        """Keep a frame's response. One that was cached for a similar input is not kept, because its error would spread."""
+        """Keep a frame's response.
+
+        One that was cached for a similar input is not kept, because its error would spread.
+        """
         result = self._checked.pop(request, None)
-        if result is not None and request.response is not None and request.response.reused != "cache-similar":
+        if (
+            result is not None
+            and request.response is not None
+            and request.response.reused != "cache-similar"
+        ):
             self._streams.record_response(_name_stream(request), result, request.response)
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
@@ -147,5 +165,10 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
 
 def _name_stream(request: DeviceRequest) -> StreamName:
     return StreamName(
-        request.caller.number, request.tenant, request.hosted.key, request.submit.stream, request.wants_objects, request.omitted
+        request.caller.number,
+        request.tenant,
+        request.hosted.key,
+        request.submit.stream,
+        request.wants_objects,
+        request.omitted,
     )

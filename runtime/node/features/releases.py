@@ -3,11 +3,13 @@
     Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
                                                   no longer named or needed --> DropModel
 
-A release is a numbered set of models, policies and settings. A candidate is a release that a canary compares with the one in use.
-The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
-The owner's limits come in the Rollout itself. They apply first, whatever becomes of the releases.
-The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
-If a release changes the node's configuration, the node starts again, and only then reports that it uses the release.
+A release is a numbered set of models, policies and settings. A candidate is a release that a canary
+compares with the one in use. The controller sends a `Rollout`, which names the release that the
+node should use (`present`), and perhaps a candidate. The owner's limits come in the Rollout itself.
+They apply first, whatever becomes of the releases. The release in use serves until the next one is
+ready, so a change loses no request. A release that cannot be loaded changes nothing. If a release
+changes the node's configuration, the node starts again, and only then reports that it uses the
+release.
 """
 
 from __future__ import annotations
@@ -40,11 +42,18 @@ from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout, StatusRepo
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
-"""First and longest pause before a release that failed to load is tried again. The pause doubles. The disk may have room by then."""
+"""First and longest pause before a release that failed to load is tried again.
+
+The pause doubles. The disk may have room by then.
+"""
 LINGER_S = 10.0
-"""Time for which a model version that no release names is kept after its last use, so that a late device is still served."""
+"""Time for which a model version that no release names is kept after its last use, so that a late
+device is still served.
+"""
 HANDOVER_S = 2.0
-"""Time for which a replaced release stays available, so that busy clients hear of the next version before theirs is refused."""
+"""Time for which a replaced release stays available, so that busy clients hear of the next version
+before theirs is refused.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -78,7 +87,10 @@ class _Wanted:
 
 
 class Releases(Extension):
-    """Follows the rollouts of a node's controller, and gives the node its models and limits. `present`: the release at the start."""
+    """Follows the rollouts of a node's controller, and gives the node its models and limits.
+
+    `present`: the release at the start.
+    """
 
     handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
 
@@ -91,18 +103,30 @@ class Releases(Extension):
         self.is_connected = False
         """Whether the controller has answered on the present connection."""
         self.loading: ReleaseRef | None = None
-        """The release that is being loaded. Only one is loaded at a time, whatever the controller sends."""
+        """The release that is being loaded.
+
+        Only one is loaded at a time, whatever the controller sends.
+        """
         self._node = node
-        self._wanted = {present.ref: _Wanted(None if present.error else present, error=present.error)} if present.ref is not None else {}
+        self._wanted = (
+            {present.ref: _Wanted(None if present.error else present, error=present.error)}
+            if present.ref is not None
+            else {}
+        )
         self._is_cancelled = False
         """Whether the node has asked to cancel the load of `loading`."""
         self._former: HeldRelease | None = None
-        """The release that was last replaced, or dropped from a canary. It stays ready for HANDOVER_S."""
+        """The release that was last replaced, or dropped from a canary.
+
+        It stays ready for HANDOVER_S.
+        """
         self._former_until_s = -math.inf
 
     @property
     def candidate(self) -> HeldRelease | None:
-        """The rollout's candidate, if it is ready and the node uses the release with which it is compared."""
+        """The rollout's candidate, if it is ready and the node uses the release with which it is
+        compared.
+        """
         ref = self.rollout.candidate
         if ref is not None and self.present.ref == self.rollout.present:
             return self._wanted[ref].held
@@ -119,14 +143,21 @@ class Releases(Extension):
         """What the node runs, for its controller and its status."""
         return ReleaseView(
             present=self.present.ref.number if self.present.ref is not None else 0,
-            held=tuple(release.ref.number for release in self.held if release.ref and not release.error),
+            held=tuple(
+                release.ref.number for release in self.held if release.ref and not release.error
+            ),
             error=next((each.error for each in self._wanted.values() if each.error), ""),
         )
 
     @property
     def _is_settled(self) -> bool:
         """Whether there is nothing to load, swap or drop."""
-        has_others = self.rollout.candidate or self._former or self.present.error or self._node.models.other_versions
+        has_others = (
+            self.rollout.candidate
+            or self._former
+            or self.present.error
+            or self._node.models.other_versions
+        )
         return self.rollout.present == self.present.ref and not has_others
 
     # ------------------------------------------------------------ events
@@ -141,7 +172,8 @@ class Releases(Extension):
                 copied = {one.manifest.model: self._host(one, event.at_s) for one in event.models}
                 return self.on_loaded(event, copied or self.present.models)
             case ConnectionChanged(source="controller", change="opened" | "closed"):
-                self.is_connected = False  # also for a new connection, until the controller answers a report
+                # Also for a new connection, until the controller answers a report.
+                self.is_connected = False
             case Tick() if not self._is_settled:
                 return [*self.advance(event.at_s), *self._drop_unused(event.at_s)]
         return ()
@@ -151,46 +183,80 @@ class Releases(Extension):
         return replace(status, release=self.view)
 
     def on_rollout(self, rollout: Rollout, at_s: float) -> list[Instruction]:
-        """Follow the releases that the controller names in a rollout. It sends one after each report."""
+        """Follow the releases that the controller names in a rollout.
+
+        It sends one after each report.
+        """
         was_connected = self.is_connected
         self.is_connected = True
         if was_connected and rollout == self.rollout:
             return []
+
         out: list[Instruction] = []
         if rollout.limits and (rollout.limits != self.rollout.limits or not was_connected):
             limits = decode_limits(rollout.limits, self._node.limits)
             if limits.allowance != self._node.limits.allowance:
                 for hosted in self._node.models.held.values():
-                    hosted.allowance = replace(limits.allowance, withdrawn=hosted.allowance.withdrawn)
+                    hosted.allowance = replace(
+                        limits.allowance, withdrawn=hosted.allowance.withdrawn
+                    )
             self._node.limits = limits
             out.append(KeepLimits(rollout.limits))
-        # Only a device in a canary has a `turn`. If that canary is over, clients may still name the versions of its candidate.
-        if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
+
+        # Only a device in a canary has a `turn`. If that canary is over, clients may still name the
+        # versions of its candidate.
+        if (
+            self.rollout.turn is not None
+            and (tried := self.candidate) is not None
+            and tried.ref != rollout.candidate
+        ):
             self._retire(tried, at_s)
+
         self.rollout = rollout
-        # A release that the rollout still names keeps its state, and one that the node holds is ready at once.
-        known = {release.ref: _Wanted(release) for release in self.held if not release.error} | self._wanted
-        self._wanted = {ref: known.get(ref) or _Wanted() for ref in (rollout.present, rollout.candidate) if ref is not None}
+        # A release that the rollout still names keeps its state, and one that the node holds is
+        # ready at once.
+        known = {
+            release.ref: _Wanted(release) for release in self.held if not release.error
+        } | self._wanted
+        self._wanted = {
+            ref: known.get(ref) or _Wanted()
+            for ref in (rollout.present, rollout.candidate)
+            if ref is not None
+        }
         if not was_connected:  # a new connection ends the pauses between attempts
             for wanted in self._wanted.values():
                 wanted.load_at_s = at_s
         if self.loading and self.loading not in self._wanted and not self._is_cancelled:
-            self._is_cancelled = True  # the rollout no longer names the release that is being loaded
+            # The rollout no longer names the release that is being loaded.
+            self._is_cancelled = True
             out.append(CancelLoad())
         return out + self.advance(at_s)
 
-    def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
-        """Handle the end of a load: the release is ready with `models`, or it has failed and is tried again later."""
+    def on_loaded(
+        self, event: ReleaseLoaded, models: Mapping[str, HostedModel]
+    ) -> list[Instruction]:
+        """Handle the end of a load: the release is ready with `models`, or it has failed and is
+        tried again later.
+        """
         was_cancelled = self._is_cancelled
         self.loading = None
         self._is_cancelled = False
         wanted = self._wanted.get(event.ref)
-        if wanted is None or (was_cancelled and event.error):  # a cancelled load does not count as a failure
+
+        # A cancelled load does not count as a failure.
+        if wanted is None or (was_cancelled and event.error):
             return self.advance(event.at_s)
+
         error = event.error[:MAX_ERROR_CHARS]
-        note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
+        note = Note(
+            text="a release cannot be used",
+            details={"release": event.ref.number, "reason": error},
+            level="warning",
+        )
         notes = [note] if error and error != wanted.error else []
-        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
+        wanted.held = (
+            None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
+        )
         wanted.needs_restart = event.needs_restart
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
@@ -203,7 +269,14 @@ class Releases(Extension):
         if at_s >= self._former_until_s:
             self._former = None
         if self.loading is None and self.is_connected:
-            self.loading = next((ref for ref, wanted in self._wanted.items() if wanted.held is None and at_s >= wanted.load_at_s), None)
+            self.loading = next(
+                (
+                    ref
+                    for ref, wanted in self._wanted.items()
+                    if wanted.held is None and at_s >= wanted.load_at_s
+                ),
+                None,
+            )
             if self.loading:
                 out.append(LoadRelease(ref=self.loading))
         return out
@@ -216,13 +289,20 @@ class Releases(Extension):
         if self._wanted[ref].needs_restart:
             self._wanted[ref] = _Wanted(load_at_s=math.inf)  # the process that starts next loads it
             return [KeepRelease(ref=ref, restarts=True)]
+
         self._retire(self.present, at_s)
         if release.models != self.present.models:
             self._node.models.use(release.models.values())
+
         self.present = release
         self._node.is_on_site = True
         versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
-        return [KeepRelease(ref=ref), Note(text="the node uses a release", details={"release": ref.number, "models": versions})]
+        return [
+            KeepRelease(ref=ref),
+            Note(
+                text="the node uses a release", details={"release": ref.number, "models": versions}
+            ),
+        ]
 
     def _retire(self, release: HeldRelease, at_s: float) -> None:
         self._former = release
@@ -240,13 +320,25 @@ class Releases(Extension):
         return hosted
 
     def _drop_unused(self, at_s: float) -> list[Instruction]:
-        """Drop model versions that were unused for LINGER_S. None is dropped while a release loads, because that may need any version."""
+        """Drop model versions that were unused for LINGER_S.
+
+        None is dropped while a release loads, because that may need any version.
+        """
         if not self._node.models.other_versions:
             return []
         released = (hosted for release in self.held for hosted in release.models.values())
-        for hosted in (*self._node.models.in_use.values(), *released, *(each.hosted for each in self._node.pipeline.requests.values())):
+        for hosted in (
+            *self._node.models.in_use.values(),
+            *released,
+            *(each.hosted for each in self._node.pipeline.requests.values()),
+        ):
             hosted.used_at_s = at_s
-        unused = [hosted for hosted in self._node.models.held.values() if at_s - hosted.used_at_s > LINGER_S and self.loading is None]
+
+        unused = [
+            hosted
+            for hosted in self._node.models.held.values()
+            if at_s - hosted.used_at_s > LINGER_S and self.loading is None
+        ]
         for hosted in unused:
             self._node.models.drop(hosted)
         return [DropModel(key=hosted.key) for hosted in unused]

@@ -1,10 +1,13 @@
 """The reports of a node to its controller. A device's policies read them too, to notice drift.
 
-A request that ends is only appended to a list. DeviceReports turns a batch of them into a report, with these parts:
+A request that ends is only appended to a list. DeviceReports turns a batch of them into a report,
+with these parts:
 
     summarise_outcome    shortens a request's Outcome to an `Ended`
-    take_records         takes the requests of one report, each with its origin: the observation and the reason behind its decision
-    Outbox               holds the reports while the controller does not answer, and sends them later
+    take_records         takes the requests of one report, each with its origin: the observation and
+                         the reason behind its decision
+    Outbox               holds the reports while the controller does not answer, and sends them
+                         later
 
 The fallback, a rule on the device, compares the reported times with its predictions.
 """
@@ -26,7 +29,14 @@ from drlctl.runtime.core.clients import KnownClient
 from drlctl.runtime.core.device.feasibility import find_infeasible_slo
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.device.request import DeviceRequest
-from drlctl.runtime.core.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.core.events import (
+    ConnectionChanged,
+    Instruction,
+    Received,
+    ReleaseLoaded,
+    Send,
+    Tick,
+)
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.heartbeat import find_next_multiple
@@ -55,22 +65,38 @@ from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import Releases
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
-"""Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
+"""Time between two reports: usually, and during a rollout if requests have ended.
+
+Each report costs a device as much as a decision.
+"""
 PINGS_PER_REPORT = 3
 """Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4
-"""Reports that a device holds while its controller is away, and how many of those it then sends at once."""
+"""Reports that a device holds while its controller is away, and how many of those it then sends at
+once.
+"""
 FREE_DEBT = 0.05
-"""While the traffic's debt is below this limit, reports include all requests. The debt, 0..1, grows while traffic exceeds its goal."""
+"""While the traffic's debt is below this limit, reports include all requests.
+
+The debt, 0..1, grows while traffic exceeds its goal.
+"""
 SCARCE_S = 30.0
-"""The uplink counts as scarce for this long after it was congested, or a request had to wait for it."""
+"""The uplink counts as scarce for this long after it was congested, or a request had to wait for
+it.
+"""
 SCARCE_SHARE = 0.01
-"""The share of a scarce uplink that reports of all requests may take. Beyond it, they have a sample."""
+"""The share of a scarce uplink that reports of all requests may take.
+
+Beyond it, they have a sample.
+"""
 FLEET_PERIOD_S = 6.0
-"""The time between two reports on a scarce uplink that other devices may share. With the usual period,
-24 devices took 14 % of 3 Mbit/s. The controller forgets a device after 10 s."""
+"""The time between two reports on a scarce uplink that other devices may share.
+
+With the usual period,
+24 devices took 14 % of 3 Mbit/s. The controller forgets a device after 10 s.
+"""
 SLOW_BYTES_PER_S = 2.5e6
 """From this rate on, such a fleet needs only 2 % of its link for the usual period."""
 RECORD_BYTES = 1100
@@ -90,7 +116,9 @@ class Record(msgspec.Struct):
     is_decided_once: bool = False
 
 
-def take_records(records: list[Record], at_s: float) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+def take_records(
+    records: list[Record], at_s: float
+) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
     """Remove as many records as fit into a report, and return their requests and origins."""
     ended: list[Ended] = []
     origins: list[DecisionOrigin] = []
@@ -99,20 +127,27 @@ def take_records(records: list[Record], at_s: float) -> tuple[tuple[Ended, ...],
         num_bytes += len(msgspec.msgpack.encode(one.origin))
         if ended and num_bytes > MAX_ORIGINS_BYTES:
             break
-        ended.append(summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once))
+        ended.append(
+            summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once)
+        )
         if one.origin is not None:
             origins.append(replace(one.origin, age_s=min(at_s - one.arrived_at_s, MAX_AMOUNT)))
+
     del records[: len(ended)]
     return tuple(ended), tuple(origins)
 
 
 class Outbox:
-    """Keeps the reports of ended requests while the controller is away, so that its counts and records include the outage."""
+    """Keeps the reports of ended requests while the controller is away, so that its counts and
+    records include the outage.
+    """
 
     def __init__(self) -> None:
         self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
         self._asked_at_s = math.inf
-        """When the first unanswered report was sent. inf: all are answered. -inf: the connection has ended, so the controller is away."""
+        """When the first unanswered report was sent. inf: all are answered. -inf: the connection
+        has ended, so the controller is away.
+        """
 
     def on_response(self) -> None:
         """The controller has answered."""
@@ -123,18 +158,29 @@ class Outbox:
         self._asked_at_s = -math.inf
 
     def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
-        """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice.
+        """The reports to send now.
 
-        While the controller is away, the result is one report without requests. Its response shows that the controller is back.
+        Each has the device's state from the new `report`, and no request is sent twice.
+
+        While the controller is away, the result is one report without requests. Its response shows
+        that the controller is back.
         """
         self._asked_at_s = min(self._asked_at_s, at_s)
         if report.ended:
             self.held.append((at_s, report))
+
         reports: list[DeviceReport] = []
         while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < RESPONSE_S:
             made_at_s, held = self.held.popleft()
-            origins = tuple([replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins])
-            reports.append(replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted))
+            origins = tuple(
+                [
+                    replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT))
+                    for one in held.origins
+                ]
+            )
+            reports.append(
+                replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted)
+            )
         return reports or [replace(report, ended=(), origins=())]
 
 
@@ -142,8 +188,17 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
     """The short form of an outcome."""
     parts = outcome.breakdown
     busy_s = map(operator.add, parts.compute_s, parts.codec_s)
-    values = (outcome.latency_s, outcome.deadline_s, outcome.energy_joules, *parts.queue_s, *busy_s, *parts.transfer_s)
-    # Some values come from clients and other nodes, so they may be outside the range that a controller accepts.
+    values = (
+        outcome.latency_s,
+        outcome.deadline_s,
+        outcome.energy_joules,
+        *parts.queue_s,
+        *busy_s,
+        *parts.transfer_s,
+    )
+
+    # Some values come from clients and other nodes, so they may be outside the range that a
+    # controller accepts.
     amounts: Any = tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
     latency_s, deadline_s, energy_joules = amounts[:3]
     is_special = outcome.reused != "no" or max(outcome.batch) > 1
@@ -168,7 +223,9 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
 
 
 class ServerReports(Extension):
-    """Reports a server's release and health to the controller at this address: once a second, and when its releases change."""
+    """Reports a server's release and health to the controller at this address: once a second, and
+    when its releases change.
+    """
 
     handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
 
@@ -189,6 +246,7 @@ class ServerReports(Extension):
             self._is_open = event.change == "opened"
         if not self._is_open or (isinstance(event, Received) and view == self._reported):
             return ()
+
         self._reported = view
         spec = self._node.spec
         load = self._node.make_own_telemetry(event.at_s)
@@ -207,7 +265,14 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     handles = (Rollout, ConnectionChanged, RestChanged, Tick)
 
-    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, config: NodeConfig) -> None:
+    def __init__(
+        self,
+        device: DeviceMachine,
+        releases: Releases,
+        policies: Policies,
+        auditor: Auditor,
+        config: NodeConfig,
+    ) -> None:
         self.outbox = Outbox()
         self._node = device.node
         self._device = device
@@ -228,25 +293,57 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """The arrival rate, and when it was measured."""
         self._sampled_at_s = -math.inf
         self._num_omitted = 0
-        """Ended requests that were left out to save traffic. The next report with requests tells their number."""
-        self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
-        """When the budget next allows a report with requests, and one without; and when requests were last left out."""
+        """Ended requests that were left out to save traffic.
 
-    def on_outcome(self, caller: KnownClient, outcome: Outcome, request: DeviceRequest | None) -> None:
+        The next report with requests tells their number.
+        """
+        self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
+        """When the budget next allows a report with requests, and one without; and when requests
+        were last left out.
+        """
+
+    def on_outcome(
+        self, caller: KnownClient, outcome: Outcome, request: DeviceRequest | None
+    ) -> None:
         """Keep an ended request for the next report."""
         if not self._has_reader or caller.has_episode:
             return
-        if outcome.status == "bad_input" and (request is None or request.observation is None or request.turn is None):
-            return  # only a canary counts it, because a broken model also fails on good inputs, or answers them with NaN
-        record = Record(request.request_id if request is not None else make_local_id(caller.number, outcome.request_id), outcome)
+        if outcome.status == "bad_input" and (
+            request is None or request.observation is None or request.turn is None
+        ):
+            # Only a canary counts it, because a broken model also fails on good inputs, or answers
+            # them with NaN.
+            return
+
+        record = Record(
+            request.request_id
+            if request is not None
+            else make_local_id(caller.number, outcome.request_id),
+            outcome,
+        )
         if request is not None and request.observation is not None:
             digest = request.policy.digest if request.policy is not None else ""
-            record.origin = DecisionOrigin(observation=request.observation, reason=request.reason, digest=digest, turn=request.turn)
+            record.origin = DecisionOrigin(
+                observation=request.observation,
+                reason=request.reason,
+                digest=digest,
+                turn=request.turn,
+            )
             turn = self._releases.rollout.turn
-            if request.submit.is_second_choice and turn and turn.is_candidates and request.hosted in self._node.models.in_use.values():
+            if (
+                request.submit.is_second_choice
+                and turn
+                and turn.is_candidates
+                and request.hosted in self._node.models.in_use.values()
+            ):
                 record.origin = replace(record.origin, turn=turn.number, is_unfit=True)
             record.arrived_at_s = request.arrived_at_s
-            record.is_decided_once = len(request.attempts) <= 1 and outcome.first_decision is None and not request.is_late
+            record.is_decided_once = (
+                len(request.attempts) <= 1
+                and outcome.first_decision is None
+                and not request.is_late
+            )
+
         self._records.append(record)
         if len(self._records) >= MAX_ENDED:
             self.next_tick_at_s = 0.0
@@ -263,14 +360,22 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
                 if self.outbox.held or candidate != self._candidate:
                     self.report_at(event.at_s + ROLLOUT_PERIOD_S)
                 self._candidate = candidate
-            case ConnectionChanged(source="controller", change="opened"):  # the controller answers a report with its releases
+            # The controller answers a report with its releases.
+            case ConnectionChanged(source="controller", change="opened"):
                 self._state_at_s = -math.inf
                 self.report_at(event.at_s)
             case ConnectionChanged(source="controller", change="closed"):
                 self.outbox.on_closed()
             case RestChanged() if not self._is_free:
                 if event.rest_s < self._rest_s:
-                    self.report_at(event.at_s + (REPORT_PERIOD_S if self._rest_s == math.inf else PINGS_PER_REPORT * event.rest_s))
+                    self.report_at(
+                        event.at_s
+                        + (
+                            REPORT_PERIOD_S
+                            if self._rest_s == math.inf
+                            else PINGS_PER_REPORT * event.rest_s
+                        )
+                    )
                 self._rest_s = event.rest_s
         return ()
 
@@ -300,7 +405,11 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         return out
 
     def _find_next_at_s(self, at_s: float) -> float:
-        """The time of the next report. If heartbeats are frequent, it is that of the nearest one, so that the device wakes only once."""
+        """The time of the next report.
+
+        If heartbeats are frequent, it is that of the nearest one, so that the device wakes only
+        once.
+        """
         period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * self._rest_s)
         if period_s >= IDLE_PERIOD_S:
             return find_next_multiple(IDLE_PERIOD_S, at_s)
@@ -308,7 +417,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         up = self._node.peers.up
         if up is None or self._rest_s or up.heartbeat.period_s > period_s:
             return due_at_s
-        return due_at_s - math.remainder(due_at_s - up.heartbeat.next_ping_at_s, up.heartbeat.period_s)
+        return due_at_s - math.remainder(
+            due_at_s - up.heartbeat.next_ping_at_s, up.heartbeat.period_s
+        )
 
     def _report(self, at_s: float) -> list[Send]:
         node = self._node
@@ -319,6 +430,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             self._rate_per_s = self._device.num_arrivals / (at_s - self._counted_at_s)
             self._device.num_arrivals = 0
             self._counted_at_s = at_s
+
         report = DeviceReport(
             name=node.spec.name,
             emulated=node.is_emulated,
@@ -340,12 +452,17 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         )
         for policy in self._policies.held:
             policy.read(report, at_s)
+
         if not self._controller:
             return []
         sampled = self._fit_link(replace(report, drift=self.drift), at_s)
         if sampled is None or (affordable := self._fit_budget(sampled, at_s)) is None:
             return []
-        return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
+
+        return [
+            Send(target="controller", peer=self._controller, message=each)
+            for each in self.outbox.pass_on(affordable, at_s)
+        ]
 
     @property
     def view(self) -> PolicyView:
@@ -357,18 +474,29 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         )
         if not self._controller:
             return view
-        return replace(view, controller="connected" if self._releases.is_connected else "unreachable")
+        return replace(
+            view, controller="connected" if self._releases.is_connected else "unreachable"
+        )
 
     def view_goals(self, at_s: float) -> GoalViews:
         """The state of each of the device's goals."""
         views = [*accounts.view_goals(self._device.ledger.balance), *self._auditor.view_goal()]
-        note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
-        return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
+        note = (
+            "reports have only a sample of the requests"
+            if at_s - self._omitted_at_s < IDLE_PERIOD_S
+            else ""
+        )
+        return tuple(
+            replace(view, note=view.note or note) if view.name == "traffic_bytes" else view
+            for view in views
+        )
 
     @property
     def drift(self) -> tuple[Drift, ...]:
         """The drift that the fallbacks of the policies in use have detected, the most severe first."""
-        parts = [part for policy in self._policies.present.values() for part in policy.fallback.drift]
+        parts = [
+            part for policy in self._policies.present.values() for part in policy.fallback.drift
+        ]
         return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
 
     def _check_slo(self, at_s: float) -> InfeasibleSlo | None:
@@ -376,13 +504,18 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         return find_infeasible_slo(self._node, self._policies.present, fastest_s, at_s)
 
     def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
-        """Reports on the routes to the edges. Empty without a controller, which is their only reader."""
+        """Reports on the routes to the edges.
+
+        Empty without a controller, which is their only reader.
+        """
         if self._edges is not None and self._controller:
             return self._edges.list_reports(at_s)
         return ()
 
     def _summarise_state(self, at_s: float) -> object:
-        """A value that differs whenever the state has changed in a way that the controller should hear of at once."""
+        """A value that differs whenever the state has changed in a way that the controller should
+        hear of at once.
+        """
         node = self._node
         routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
         return (
@@ -427,31 +560,45 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         return up.is_congested or needed_bytes_per_s > SCARCE_SHARE * up.estimate.rate_bytes_per_s
 
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
-        """Trim a report to the traffic budget. The result is the whole report, or only the device's state, or None if both must wait.
+        """Trim a report to the traffic budget.
 
-        While the budget has room, every report is whole. The canary of a candidate needs all reports, so it may run into more debt.
+        The result is the whole report, or only the device's state, or None if both must wait.
+
+        While the budget has room, every report is whole. The canary of a candidate needs all
+        reports, so it may run into more debt.
         """
         balance = self._device.ledger.balance
-        has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._releases.rollout.candidate else FREE_DEBT)
+        has_room = accounts.measure_debt(balance.traffic) < (
+            1.0 if self._releases.rollout.candidate else FREE_DEBT
+        )
         if self._is_free or (has_room and not (report.ended and self._num_omitted)):
             return report
-        # A whole report also tells how many requests were left out before it.  Without room, one may go after each pause.
+
+        # A whole report also tells how many requests were left out before it. Without room, one may
+        # go after each pause.
         if report.ended and (has_room or at_s >= self._details_at_s):
-            self._details_at_s = at_s + accounts.compute_pause_s(balance, len(msgspec.msgpack.encode(report)))
+            self._details_at_s = at_s + accounts.compute_pause_s(
+                balance, len(msgspec.msgpack.encode(report))
+            )
             report = replace(report, num_omitted=self._num_omitted)
             self._num_omitted = 0
             return report
-        # The requests are left out.  The state alone has a pause of its own.
+
+        # The requests are left out. The state alone has a pause of its own.
         if report.ended:
             self._omitted_at_s = at_s
             self._num_omitted += len(report.ended)
         if at_s < self._state_at_s:
             self.report_at(self._state_at_s)
             return None
-        self._state_at_s = at_s + min(accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S)
+
+        self._state_at_s = at_s + min(
+            accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S
+        )
         return replace(report, ended=(), origins=())
 
 
 def _is_slow_and_shared(up: Connection) -> bool:
-    has_other_users = up.num_others > 0 or any(up.others_shares[:1])  # a resting device is rarely counted
+    # A resting device is rarely counted.
+    has_other_users = up.num_others > 0 or any(up.others_shares[:1])
     return has_other_users and up.estimate.rate_bytes_per_s < SLOW_BYTES_PER_S

@@ -1,7 +1,9 @@
-"""The service of an edge: the offers with which it describes itself to devices, and the move of its devices to another edge.
+"""The service of an edge: the offers with which it describes itself to devices, and the move of its
+devices to another edge.
 
-A device sends OfferQuery, and gets an Offer with the edge's models and load. A move copies no models, as all edges of a site have the same.
-A release names the move. The old edge's offers then name the new edge, but the old edge still answers requests.
+A device sends OfferQuery, and gets an Offer with the edge's models and load. A move copies no
+models, as all edges of a site have the same. A release names the move. The old edge's offers then
+name the new edge, but the old edge still answers requests.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ MAX_NAMED = 20
 
 
 class Service(Extension):
-    """Answers the questions of runtime/messages/edges.py. A cloud only makes offers, which devices need for the direct route."""
+    """Answers the questions of runtime/messages/edges.py.
+
+    A cloud only makes offers, which devices need for the direct route.
+    """
 
     handles = (OfferQuery, DevicesQuery, Leaving, Rollout, ReleaseLoaded)
 
@@ -42,7 +47,9 @@ class Service(Extension):
         self._node = node
         self._releases = releases
         self._devices: dict[bytes, tuple[str, float]] = {}
-        """Peer -> name of a device that uses this edge, and until when that holds without another question; the oldest first."""
+        """Peer -> name of a device that uses this edge, and until when that holds without another
+        question; the oldest first.
+        """
         self.moved_to = releases.present.moved_to
         """The address to which this edge sends its devices, if its service has moved."""
 
@@ -55,7 +62,10 @@ class Service(Extension):
             case Received(source="down", message=OfferQuery() | DevicesQuery() as query):
                 if tier == "edge" or (tier == "cloud" and isinstance(query, OfferQuery)):
                     return self.on_query(event.peer, query, event.at_s)
-                refused = Refused(request_id=query.request_id, message=f"expected an edge, but this node is a {tier}")
+                refused = Refused(
+                    request_id=query.request_id,
+                    message=f"expected an edge, but this node is a {tier}",
+                )
                 return [Send(target="down", peer=event.peer, message=refused)]
             case Received() | ReleaseLoaded() if tier != "device":
                 return self.follow_release(event.at_s)
@@ -70,12 +80,20 @@ class Service(Extension):
         target = self._releases.present.moved_to
         if target == self.moved_to:
             return []
+
         self.moved_to = target
         if target:
             note = Note(text="the service has moved", details={"to": target})
         else:
             note = Note(text="the edge takes devices again")
-        return [note, *(Send(target="down", peer=device, message=self._make_offer(0, at_s)) for device in self._list_users(at_s))]
+
+        return [
+            note,
+            *(
+                Send(target="down", peer=device, message=self._make_offer(0, at_s))
+                for device in self._list_users(at_s)
+            ),
+        ]
 
     def on_query(self, peer: bytes, query: ServiceQuery, at_s: float) -> list[Instruction]:
         """Answer a device or an operator."""
@@ -83,11 +101,18 @@ class Service(Extension):
             case OfferQuery():
                 self.release(peer, at_s)
                 if query.used_by is not None:
-                    self._devices[peer] = query.used_by, at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else SETTLED_ASK_S)
-                return [Send(target="down", peer=peer, message=self._make_offer(query.request_id, at_s))]
+                    self._devices[peer] = (
+                        query.used_by,
+                        at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else SETTLED_ASK_S),
+                    )
+                return [
+                    Send(target="down", peer=peer, message=self._make_offer(query.request_id, at_s))
+                ]
             case DevicesQuery():
                 names = tuple(self._list_users(at_s).values())
-                report = DevicesReport(request_id=query.request_id, num_devices=len(names), devices=names[:MAX_NAMED])
+                report = DevicesReport(
+                    request_id=query.request_id, num_devices=len(names), devices=names[:MAX_NAMED]
+                )
                 return [Send(target="down", peer=peer, message=report)]
 
     def _list_users(self, at_s: float) -> dict[bytes, str]:

@@ -37,10 +37,15 @@ class Training(Extension, RequestHook[Request]):
                 participant.on_undelivered(event.request_id)
             case Faulted(event=Tick() | TrainerDone() | Received(message=Routed()) as cause):
                 out = participant.abandon(cause.at_s)
+
         self.next_tick_at_s = participant.next_tick_at_s
         return out
 
     def on_outcome(self, caller: KnownClient, outcome: Outcome, request: Request | None) -> None:
         """Note the latency of a request that was served while this device takes part in a job."""
-        if isinstance(client := self.participant.role, FederatedClient) and request is not None and outcome.status in ANSWERED:
+        if (
+            isinstance(client := self.participant.role, FederatedClient)
+            and request is not None
+            and outcome.status in ANSWERED
+        ):
             client.latencies_s.append(outcome.latency_s)

@@ -5,7 +5,8 @@
     control        Poll, Interrupt                   a WorkerStatus for each Poll
     each slot      one Job at a time                 its Done
 
-A slot is a thread of the worker process. There is one for each of the scheduler's workers, and a last one for inspections.
+A slot is a thread of the worker process. There is one for each of the scheduler's workers, and a
+last one for inspections.
 """
 
 from __future__ import annotations
@@ -19,7 +20,15 @@ import numpy as np
 from msgspec import Struct, convert, msgpack
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.core.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Run, RunBatch
+from drlctl.runtime.core.events import (
+    Computed,
+    ComputedBatch,
+    DropModel,
+    Inspect,
+    Inspected,
+    Run,
+    RunBatch,
+)
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
@@ -38,7 +47,10 @@ class LoadModel(Struct, tag=True):
     plan: MemoryPlan | None = None
     """The variants to load in advance, and how. None: all."""
     is_hurried: bool = False
-    """Whether to load only the whole networks now. The speed meter loads the other segments later."""
+    """Whether to load only the whole networks now.
+
+    The speed meter loads the other segments later.
+    """
     is_recovery: bool = False
     """Whether an earlier process had it. Only the best variant's whole network is then loaded."""
 
@@ -58,21 +70,30 @@ class MeasurePower(Struct, tag=True):
 
 
 class StartSlots(Struct, tag=True):
-    """Begin to take jobs. `emulated`: the slowdown of an emulated tier. `is_hurried`: whether to measure the speed only later."""
+    """Begin to take jobs.
+
+    `emulated`: the slowdown of an emulated tier. `is_hurried`: whether to measure the speed only
+    later.
+    """
 
     emulated: float | None
     is_hurried: bool
 
 
 class Poll(Struct, tag=True):
-    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report the status."""
+    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report the
+    status.
+    """
 
     may_repeat: bool = False
     is_needed: bool = False
 
 
 class Interrupt(Struct, tag=True):
-    """Cancel a slot's job. Jobs are counted from 1, because this message may overtake its job, or be overtaken by the next."""
+    """Cancel a slot's job.
+
+    Jobs are counted from 1, because this message may overtake its job, or be overtaken by the next.
+    """
 
     slot: int
     number: int
@@ -88,7 +109,9 @@ class EngineStatus(Struct):
 
 
 class WorkerStatus(Struct):
-    """The engines by key, the speeds by version, and the peak memory that the process has needed beyond what it has inherited."""
+    """The engines by key, the speeds by version, and the peak memory that the process has needed
+    beyond what it has inherited.
+    """
 
     engines: dict[str, EngineStatus] = {}
     speeds: dict[str, Speed] = {}
@@ -110,20 +133,25 @@ Call = LoadModel | Trial | DropModel | MeasurePower | StartSlots
 Job = Run | RunBatch | Inspect
 Done = Computed | ComputedBatch | Inspected
 
-_ENCODER = msgpack.Encoder(enc_hook=lambda value: pack([value]) if isinstance(value, np.ndarray) else value.item())
+_ENCODER = msgpack.Encoder(
+    enc_hook=lambda value: pack([value]) if isinstance(value, np.ndarray) else value.item()
+)
 
 
 class Channel:
     """Length-prefixed MessagePack on a stream socket, which it closes when it is dropped.
 
-    An event loop must make the socket non-blocking, so that a hung peer cannot stall it in the middle of a message.
+    An event loop must make the socket non-blocking, so that a hung peer cannot stall it in the
+    middle of a message.
     """
 
     def __init__(self, connection: socket.socket, kind: Any) -> None:
         """`kind`: the type of the messages that it receives."""
         self.socket = connection
         self.num_sent = 0
-        self._decoder = msgpack.Decoder(kind, dec_hook=lambda _, array: unpack(convert(array, Payload)).tensors[0])
+        self._decoder = msgpack.Decoder(
+            kind, dec_hook=lambda _, array: unpack(convert(array, Payload)).tensors[0]
+        )
         self._unsent = bytearray()
         self._received = bytearray()
         weakref.finalize(self, connection.close)
@@ -134,7 +162,9 @@ class Channel:
         start = len(self._unsent) + LENGTH_BYTES
         self._unsent += bytes(LENGTH_BYTES)
         _ENCODER.encode_into(message, self._unsent, start)
-        self._unsent[start - LENGTH_BYTES : start] = (len(self._unsent) - start).to_bytes(LENGTH_BYTES)
+        self._unsent[start - LENGTH_BYTES : start] = (len(self._unsent) - start).to_bytes(
+            LENGTH_BYTES
+        )
         self._flush()
 
     def _flush(self, is_resumed: bool = False) -> None:
@@ -149,7 +179,10 @@ class Channel:
             self._unsent.clear()
 
     def receive(self) -> Any:
-        """The next message. Raises BlockingIOError while it is incomplete, and ConnectionError if the peer has ended."""
+        """The next message.
+
+        Raises BlockingIOError while it is incomplete, and ConnectionError if the peer has ended.
+        """
         received = self._received
         end = LENGTH_BYTES
         while True:

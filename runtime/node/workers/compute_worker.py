@@ -1,8 +1,10 @@
-"""The computation of jobs in a worker process, and the thread of a node that delays messages on emulated links.
+"""The computation of jobs in a worker process, and the thread of a node that delays messages on
+emulated links.
 
-A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
-It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
-Reference seconds are the manifest's durations times `Run.scale`. An emulated tier takes `slowdown` times as long, so its thread waits.
+A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the
+same segment. It has three steps: decode the input, run the stages, and encode the output
+(`ComputeWorker._compute`). Reference seconds are the manifest's durations times `Run.scale`. An
+emulated tier takes `slowdown` times as long, so its thread waits.
 """
 
 from __future__ import annotations
@@ -19,7 +21,14 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
-from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
+from drlctl.runtime.errors import (
+    InvalidInput,
+    InvalidTensor,
+    MalformedMessage,
+    MissingFile,
+    SystemFailure,
+    describe_error,
+)
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.inference.batching import estimate_batch_s
@@ -37,12 +46,17 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked,
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 HANDOVER_S = 5e-3
-"""On an emulated tier, a waiting job begins when the one before it ends. The host may start it this much later, and catch up."""
+"""On an emulated tier, a waiting job begins when the one before it ends.
+
+The host may start it this much later, and catch up.
+"""
 NOT_DECODED = Timing(0.0, 0.0)
 
 
 class _Ran(NamedTuple):
-    """The outputs for each input of a job's segment, the exit that gave them, and the reference seconds of all at the typical size."""
+    """The outputs for each input of a job's segment, the exit that gave them, and the reference
+    seconds of all at the typical size.
+    """
 
     outputs: list[list[np.ndarray]]
     exit: int | None
@@ -50,7 +64,10 @@ class _Ran(NamedTuple):
 
 
 class ComputeWorker:
-    """Computes segments on its callers' threads, which share the engines. On emulated tiers they wait until the tier would be done."""
+    """Computes segments on its callers' threads, which share the engines.
+
+    On emulated tiers they wait until the tier would be done.
+    """
 
     def __init__(
         self,
@@ -68,7 +85,8 @@ class ComputeWorker:
         self._codecs = ShortestDurations()
         """The shortest codec time of each kind of job, which emulated tiers multiply."""
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
-        """For each segment, the choice between one thread and several, by their measured durations."""
+        """For each segment, the choice between one thread and several, by their measured durations.
+        """
         self._free_at_s = defaultdict[int, float](float)
         """When the emulated tier has finished the last job of each worker."""
         self._busy: set[int] = set()
@@ -77,13 +95,18 @@ class ComputeWorker:
         self._decoders = ThreadPoolExecutor(count_usable_cores(), "decoder")
 
     def perform(self, job: Run | RunBatch) -> Done:
-        """Decode, compute and encode. If a batch fails, no row is blamed, and the scheduler runs each alone."""
+        """Decode, compute and encode.
+
+        If a batch fails, no row is blamed, and the scheduler runs each alone.
+        """
         worker = job.rows[0].worker
         self._busy.add(worker)
         try:
             if isinstance(job, Run):
                 return self._compute((job,), 0.0)[0]
-            return ComputedBatch(rows=tuple(self._compute(job.rows, job.fixed_fraction)), at_s=time.perf_counter())
+            return ComputedBatch(
+                rows=tuple(self._compute(job.rows, job.fixed_fraction)), at_s=time.perf_counter()
+            )
         except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this job only
             status = self._diagnose(job, exc) if isinstance(job, Run) else "internal"
             return fail_job(job, status, describe_error(exc), time.perf_counter())
@@ -92,7 +115,9 @@ class ComputeWorker:
             self._busy.discard(worker)
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
-        """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows.
+        """Decode, compute and encode the rows as one batch.
+
+        Each row waits for the decoding and encoding of all rows.
 
         `fixed_fraction`: the share of one row's reference time that a batch takes only once.
         """
@@ -102,45 +127,69 @@ class ComputeWorker:
         is_on_cpu = engine.is_on_cpu(first.variant)
         scale = sum(row.scale for row in rows) / len(rows)
         if first.start < first.stop:
-            self._meter.make_way()  # a speed measurement in the background would slow these stages down
+            # A speed measurement in the background would slow these stages down.
+            self._meter.make_way()
+
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
         # For each row: its input tensors, and the Timing of decoding its image file.
         is_parallel = len(rows) > 1 and not is_on_cpu  # the cores of an accelerator's host are idle
         tensors = [each.tensors for each in unpacked]
-        read = self._decoders.map(self._read, rows, tensors) if is_parallel else map(self._read, rows, tensors)
+        read = (
+            self._decoders.map(self._read, rows, tensors)
+            if is_parallel
+            else map(self._read, rows, tensors)
+        )
         inputs, decodings = zip(*read, strict=True)
         read_at_s = time.perf_counter()
         outputs, exit, typical_s = self._run(first, inputs, fixed_fraction, scale)
         raise_if_cancelled()
         reference_s = scale * typical_s
+
         # A job that has shared an accelerator or threads may have waited, which is not slowness.
         has_overlapped = len(self._busy) > 1 or self._last_end_s > read_at_s
         has_own_core = is_on_cpu and not first.is_alone
         if len(rows) == 1 and (has_own_core or not has_overlapped):
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
-            has_own_size = engine.manifest.variants[first.variant].preprocessing  # the reference time of decoding is the full size's
+            # The reference time of decoding is the full size's.
+            has_own_size = engine.manifest.variants[first.variant].preprocessing
             self._meter.add(
-                engine, first.variant, stages, NOT_DECODED if has_own_size else decodings[0], is_alone=first.is_alone, is_whole=is_whole
+                engine,
+                first.variant,
+                stages,
+                NOT_DECODED if has_own_size else decodings[0],
+                is_alone=first.is_alone,
+                is_whole=is_whole,
             )
+
         payloads = [
-            self._pack_response(row, exit, tensors) if exit is not None else pack(tensors, row.codec)
+            self._pack_response(row, exit, tensors)
+            if exit is not None
+            else pack(tensors, row.codec)
             for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
-        codec_s = sum(codecs_s) + min(sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s)
+        codec_s = sum(codecs_s) + min(
+            sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s
+        )
         overran = False
-        # an emulated tier multiplies reference times and shortest codec times, so that it does not multiply the noise of the host
+
+        # an emulated tier multiplies reference times and shortest codec times, so that it does not
+        # multiply the noise of the host
         if first.slowdown > 1:
-            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s)) + sum(one.reference_s for one in decodings)
+            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s)) + sum(
+                one.reference_s for one in decodings
+            )
             codec_s = max(codec_s, first.slowdown * least_s)
             emulated_s = first.slowdown * (reference_s + least_s)
             overran = time.perf_counter() - started_at_s >= emulated_s
-            if all(row.has_waited for row in rows):  # date the start back to the end of the worker's last job
+            # Date the start back to the end of the worker's last job.
+            if all(row.has_waited for row in rows):
                 started_at_s = max(self._free_at_s[first.worker], started_at_s - HANDOVER_S)
             wait_unless_cancelled(started_at_s + emulated_s - time.perf_counter())
             self._free_at_s[first.worker] = started_at_s + emulated_s
+
         finished_at_s = time.perf_counter()
         return [
             Computed(
@@ -159,19 +208,39 @@ class ComputeWorker:
         ]
 
     def _pack_response(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
-        """The outputs of an exit, or the objects in them. Broken outputs must not pass for an image without objects."""
+        """The outputs of an exit, or the objects in them.
+
+        Broken outputs must not pass for an image without objects.
+        """
         if not job.wants_objects:
             return pack(omit_outputs(outputs, job.omitted))
         manifest = self._engines[job.model].manifest
         if not is_prediction(manifest, job.variant, exit, outputs):
-            raise SystemFailure("the detector's outputs have the wrong type or shape, or are not finite")
+            raise SystemFailure(
+                "the detector's outputs have the wrong type or shape, or are not finite"
+            )
+
         try:
-            return pack([find_objects(outputs, manifest.reading, manifest.frame[:2], with_duplicates=job.wants_objects == "all")])
+            return pack(
+                [
+                    find_objects(
+                        outputs,
+                        manifest.reading,
+                        manifest.frame[:2],
+                        with_duplicates=job.wants_objects == "all",
+                    )
+                ]
+            )
         except InvalidTensor as exc:  # the request is not to blame
             raise SystemFailure(str(exc)) from exc
 
-    def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float, scale: float) -> _Ran:
-        """Run the stages. A job with spare cores uses one thread or several, as its ThreadChoice says."""
+    def _run(
+        self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float, scale: float
+    ) -> _Ran:
+        """Run the stages.
+
+        A job with spare cores uses one thread or several, as its ThreadChoice says.
+        """
         engine = self._engines[job.model]
         threaded = engine.get_threaded(job.variant) if job.is_alone else None
         if threaded is None:
@@ -184,19 +253,35 @@ class ComputeWorker:
         return result
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
-        """The tensors of the job's first cut, decoded if they are an image file. Raises InvalidImage."""
+        """The tensors of the job's first cut, decoded if they are an image file.
+
+        Raises InvalidImage.
+        """
         if len(tensors) != 1 or tensors[0].ndim != 1:
             return tensors, NOT_DECODED
         manifest = self._engines[job.model].manifest
         (file,) = tensors
-        if manifest.images is None or job.start > 0 or not manifest.is_file((make_tensor_spec(file),)):
+        if (
+            manifest.images is None
+            or job.start > 0
+            or not manifest.is_file((make_tensor_spec(file),))
+        ):
             return tensors, NOT_DECODED
-        started_at_s = time.perf_counter()
-        image = manifest.decode(file, job.variant if job.stop else "")  # without stages, the image goes on as cut 0
-        return [image], Timing(time.perf_counter() - started_at_s, manifest.images.estimate_reference_s(file.size))
 
-    def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
-        """The shortest time that this host has needed for the codecs of such a job. `took_s`: the time of this job."""
+        started_at_s = time.perf_counter()
+        # Without stages, the image goes on as cut 0.
+        image = manifest.decode(file, job.variant if job.stop else "")
+        return [image], Timing(
+            time.perf_counter() - started_at_s, manifest.images.estimate_reference_s(file.size)
+        )
+
+    def _find_least_codec_s(
+        self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float
+    ) -> float:
+        """The shortest time that this host has needed for the codecs of such a job.
+
+        `took_s`: the time of this job.
+        """
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
         if not took_s:  # no codec has run, so there is nothing to time again
             return self._codecs.add(key, took_s, None)
@@ -230,7 +315,9 @@ class DelayLine:
     def drop(self, client: int) -> None:
         """Remove the delayed messages of a client's requests, also from `released`."""
         with self._changed:
-            self._heap = [entry for entry in self._heap if extract_client(entry[2].request_id) != client]
+            self._heap = [
+                entry for entry in self._heap if extract_client(entry[2].request_id) != client
+            ]
             heapq.heapify(self._heap)
             kept = [send for send in self.released if extract_client(send.request_id) != client]
             self.released.clear()
@@ -246,7 +333,8 @@ class DelayLine:
     def is_done(self) -> bool:
         """Whether no message about a request waits."""
         with self._changed:
-            return not self.released and all(send.request_id < 0 for _, _, send in self._heap)  # -1: about no request
+            # -1: about no request.
+            return not self.released and all(send.request_id < 0 for _, _, send in self._heap)
 
     def close(self) -> None:
         """Stop the thread. Safe to call twice."""
@@ -269,7 +357,10 @@ class DelayLine:
 
 
 def classify_error(error: Exception) -> Status:
-    """The status of a request whose job has raised this error. What this machine lacks is not the input's fault."""
+    """The status of a request whose job has raised this error.
+
+    What this machine lacks is not the input's fault.
+    """
     if isinstance(error, MemoryError):
         return "overload"
     if isinstance(error, InvalidInput | MalformedMessage) and not isinstance(error, MissingFile):
@@ -277,16 +368,24 @@ def classify_error(error: Exception) -> Status:
     return "internal"
 
 
-def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
+def _run_on(
+    engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float
+) -> _Ran:
     segment = (job.variant, job.start, job.stop, job.exit)
     if len(inputs) > 1:
-        reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
+        reference_s = estimate_batch_s(
+            engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs)
+        )
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     response = run_segment(engine, *segment, job.early, inputs[0])
     return _Ran([response.tensors], response.exit, response.reference_s)
 
 
 def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:
-    """Host time of the codecs. Reading and writing plain tensors is overhead of the runtime, which emulated tiers do not multiply."""
+    """Host time of the codecs.
+
+    Reading and writing plain tensors is overhead of the runtime, which emulated tiers do not
+    multiply.
+    """
     decode_s = unpacked.decode_s if job.payload.codec != IDENTITY else 0.0
     return decode_s + (payload.encode_s if payload.codec != IDENTITY else 0.0)

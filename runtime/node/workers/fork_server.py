@@ -1,7 +1,9 @@
-"""The fork server: an idle process with all imports done, which forks a worker process within milliseconds.
+"""The fork server: an idle process with all imports done, which forks a worker process within
+milliseconds.
 
-A process with threads cannot fork safely, so a node forks this server first. `multiprocessing` would import everything again.
-When its socket closes, as it does even if the node is killed, the server kills its process group. So no hung worker is left behind.
+A process with threads cannot fork safely, so a node forks this server first. `multiprocessing`
+would import everything again. When its socket closes, as it does even if the node is killed, the
+server kills its process group. So no hung worker is left behind.
 """
 
 from __future__ import annotations
@@ -43,8 +45,14 @@ class ForkServer:
         with theirs:
             if psutil.Process().num_threads() > 1:
                 command = [sys.executable, "-P", "-m", __name__]
-                self._pid = os.posix_spawn(sys.executable, command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)])
+                self._pid = os.posix_spawn(
+                    sys.executable,
+                    command,
+                    os.environ,
+                    file_actions=[(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)],
+                )
                 return
+
             gc.freeze()  # collections would copy the shared pages
             self._pid = os.fork()
             if not self._pid:
@@ -69,7 +77,8 @@ class ForkServer:
     def end(self, pid: int) -> int:
         """Kill a worker if it still runs, and return its exit code, which is negative for a signal."""
         with self._lock, suppress(OSError):
-            os.kill(self._pid, signal.SIGCONT)  # whatever has suspended the worker must not stall the caller
+            # Whatever has suspended the worker must not stall the caller.
+            os.kill(self._pid, signal.SIGCONT)
             self._channel.send(pid)
             return int(self._channel.receive())
         return -signal.SIGKILL
@@ -82,8 +91,10 @@ atexit.register(FORK_SERVER.close)
 def _serve() -> None:
     """Answer the node on standard input."""
     os.setpgid(0, 0)
-    for number in STOP_SIGNALS:  # systemd signals all processes, but the node still finishes its requests
+    # Systemd signals all processes, but the node still finishes its requests.
+    for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+
     os.dup2(2, 1)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     faulthandler.enable(2, all_threads=False)

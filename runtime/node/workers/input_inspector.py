@@ -35,8 +35,10 @@ class Inspector:
             inspection = inspect_input(job)
             if job.slowdown > 1:
                 self._pace(job, started_at_s)
-        except Exception as exc:  # noqa: BLE001  # the request goes on without an inspection, unless its input is to blame
+        # The request goes on without an inspection, unless its input is to blame.
+        except Exception as exc:  # noqa: BLE001
             error = str(exc) if classify_error(exc) == "bad_input" else ""
+
         finished_at_s = time.perf_counter()
         return Inspected(
             request_id=job.request_id,
@@ -50,10 +52,16 @@ class Inspector:
         )
 
     def _pace(self, job: Inspect, started_at_s: float) -> None:
-        """Wait until the emulated tier would be done, based on the shortest such inspection, so that host noise is not multiplied."""
+        """Wait until the emulated tier would be done, based on the shortest such inspection, so
+        that host noise is not multiplied.
+        """
         what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)
-        least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: timeit(partial(inspect_input, job), number=1))
+        least_s = self._durations.add(
+            key,
+            time.perf_counter() - started_at_s,
+            lambda: timeit(partial(inspect_input, job), number=1),
+        )
         time.sleep(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
 
 
@@ -65,20 +73,27 @@ class Inspection(NamedTuple):
 
 
 def inspect_input(job: Inspect) -> Inspection:
-    """Inspect an input as requested. Raises InvalidInput if it should be an image and is none; MalformedMessage."""
+    """Inspect an input as requested.
+
+    Raises InvalidInput if it should be an image and is none; MalformedMessage.
+    """
     if not (job.digest or job.thumbnail_side):
         read_header(job.payload.frames[0])
     needs_tensors = job.thumbnail_side or (job.digest and job.sketcher is not None)
     tensors = unpack(job.payload).tensors if needs_tensors else []
     if tensors and job.framing is not None:
         tensors = [decode_image(tensors[0].data, *job.framing)]
+
     fingerprint = None
     if job.digest:
         sketch = job.sketcher.sketch(tensors) if job.sketcher is not None else None
         fingerprint = Fingerprint(digest=hash_payload(job.payload), sketch=sketch)
     if not job.thumbnail_side:
         return Inspection(fingerprint)
+
     image, *others = tensors
     if others:
-        raise InvalidTensor(f"the frame filter needs inputs of one image, got {1 + len(others)} tensors")
+        raise InvalidTensor(
+            f"the frame filter needs inputs of one image, got {1 + len(others)} tensors"
+        )
     return Inspection(fingerprint, make_thumbnail(image, job.thumbnail_side))

@@ -16,10 +16,15 @@ RESERVE_BYTES = 32 << 20
 """Memory that stays free for policies and requests."""
 NUM_FAST_COPIES = 4
 LOADING_COPIES = 2.3
-"""Further copies while a variant loads: the content of its file, and the stage that is being optimised.
-The peak of a process had 1.2 for DistilBERT, 1.3 for ViT-B in int8, and 2.2 for ResNet-50."""
+"""Further copies while a variant loads: the content of its file, and the stage that is being
+optimised. The peak of a process had 1.2 for DistilBERT, 1.3 for ViT-B in int8, and 2.2 for
+ResNet-50.
+"""
 ACTIVATION_FACTOR = 8
-"""The tensors of a run, as a multiple of those at the largest partition point. This is a rough estimate."""
+"""The tensors of a run, as a multiple of those at the largest partition point.
+
+This is a rough estimate.
+"""
 
 
 class MemoryPlan(NamedTuple):
@@ -46,15 +51,18 @@ def plan_memory(
     later_bytes: int = 0,
     unavailable: Sequence[str] = (),
 ) -> MemoryPlan:
-    """Add each wanted variant that fits: the full model first, then the others by their agreement with it.
+    """Add each wanted variant that fits: the full model first, then the others by their agreement
+    with it.
 
     Lossy variants are compact. So is the full model, unless its further copies leave room for them,
-    and for the `later_bytes` of weights of the release's other models. A small variant is always loaded.
+    and for the `later_bytes` of weights of the release's other models. A small variant is always
+    loaded.
     """
     ranked = sorted({*wanted, *loaded.variants}, key=lambda name: _rank(manifest, name))
     room_bytes = free_bytes - RESERVE_BYTES
     if manifest.text is not None and manifest.text.memory_bytes < room_bytes:
-        room_bytes -= manifest.text.memory_bytes  # without the tokenizer, the device could not even offload a text
+        # Without the tokenizer, the device could not even offload a text.
+        room_bytes -= manifest.text.memory_bytes
     added = []
     added_bytes = 0
     for name in ranked:
@@ -66,16 +74,28 @@ def plan_memory(
 
     full = manifest.variants[manifest.full_variant]
     copies_bytes = (NUM_FAST_COPIES - 1) * full.size_bytes
-    needed_bytes = added_bytes + copies_bytes + estimate_peak_bytes(full) + (1 + LOADING_COPIES) * later_bytes
+    needed_bytes = (
+        added_bytes + copies_bytes + estimate_peak_bytes(full) + (1 + LOADING_COPIES) * later_bytes
+    )
     is_fast = manifest.full_variant in added and needed_bytes <= room_bytes
     compact = [name for name in added if name != manifest.full_variant or not is_fast]
 
     variants = tuple(name for name in ranked if name in (*loaded.variants, *added))
-    is_short = len(variants) < len(ranked)  # then no request may load a variant that the owner has not allowed
+    # Then no request may load a variant that the owner has not allowed.
+    is_short = len(variants) < len(ranked)
     return MemoryPlan(
         variants,
-        compact=(*loaded.compact, *(name for name in compact if manifest.variants[name].size_bytes >= SMALL_WEIGHTS_BYTES)),
-        absent=tuple(name for name in manifest.variants if name not in variants) if is_short else (),
+        compact=(
+            *loaded.compact,
+            *(
+                name
+                for name in compact
+                if manifest.variants[name].size_bytes >= SMALL_WEIGHTS_BYTES
+            ),
+        ),
+        absent=tuple(name for name in manifest.variants if name not in variants)
+        if is_short
+        else (),
         added_bytes=added_bytes + (copies_bytes if is_fast else 0),
     )
 
@@ -83,7 +103,8 @@ def plan_memory(
 def estimate_peak_bytes(info: VariantInfo) -> float:
     """The memory that it takes to load a compact variant, and to run it."""
     loading_bytes = LOADING_COPIES * info.size_bytes
-    if info.weights is None:  # ONNX Runtime also keeps the bytes of a graph that contains its weights
+    # ONNX Runtime also keeps the bytes of a graph that contains its weights.
+    if info.weights is None:
         loading_bytes += info.size_bytes
     running_bytes = ACTIVATION_FACTOR * max(map(info.count_cut_bytes, range(len(info.cuts))))
     return info.size_bytes + max(loading_bytes, running_bytes)

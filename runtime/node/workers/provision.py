@@ -1,4 +1,7 @@
-"""The models of a node in memory. They come from releases, or from folders on the nodes that an environment starts."""
+"""The models of a node in memory.
+
+They come from releases, or from folders on the nodes that an environment starts.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,11 @@ from drlctl.runtime.transport.sockets import Context
 
 
 class Provision:
-    """Provides a node with its models: it fetches their files into `store`, and lets the worker process load them.
+    """Provides a node with its models: it fetches their files into `store`, and lets the worker
+    process load them.
 
-    It loads the models of the configuration's folders at once. Raises UnknownModel for a folder that is missing or damaged.
+    It loads the models of the configuration's folders at once. Raises UnknownModel for a folder
+    that is missing or damaged.
     """
 
     def __init__(self, config: NodeConfig, workers: WorkerSupervisor) -> None:
@@ -35,32 +40,57 @@ class Provision:
         self.workers = workers
         self.store = config.open_store()
         manifests = {folder: load_manifest(Path(folder)) for folder in config.model_dirs}
-        self.models = [self._load(LoadModel(manifest.model, manifest, folder)) for folder, manifest in manifests.items()]
+        self.models = [
+            self._load(LoadModel(manifest.model, manifest, folder))
+            for folder, manifest in manifests.items()
+        ]
         """The models in the configuration's folders."""
 
-    def plan(self, manifests: Sequence[Manifest], allowance: Allowance, *, can_fetch: bool) -> list[MemoryPlan]:
-        """What to load of each model of a release: the allowed variants, and on a real device only those that fit.
+    def plan(
+        self, manifests: Sequence[Manifest], allowance: Allowance, *, can_fetch: bool
+    ) -> list[MemoryPlan]:
+        """What to load of each model of a release: the allowed variants, and on a real device only
+        those that fit.
 
-        The first model comes first. Without `can_fetch`, a device leaves out the variants that it has never fetched.
+        The first model comes first. Without `can_fetch`, a device leaves out the variants that it
+        has never fetched.
         """
         if self._config.tier != "device" or self._config.machine.emulated:
-            return [MemoryPlan(each.list_allowed_variants(allowance, self._config.tier)) for each in manifests]
+            return [
+                MemoryPlan(each.list_allowed_variants(allowance, self._config.tier))
+                for each in manifests
+            ]
 
         free_bytes = read_free_memory_bytes()
         plans = []
         for index, manifest in enumerate(manifests):
-            later_bytes = sum(info.size_bytes for each in manifests[index + 1 :] for info in each.variants.values())
+            later_bytes = sum(
+                info.size_bytes
+                for each in manifests[index + 1 :]
+                for info in each.variants.values()
+            )
             unavailable = () if can_fetch else self._list_unfetched(manifest)
             wanted = manifest.list_allowed_variants(allowance)
             loaded = self._find_loaded(manifest) or NOTHING_LOADED
-            plans.append(plan_memory(manifest, wanted, free_bytes, loaded, later_bytes=later_bytes, unavailable=unavailable))
+            plans.append(
+                plan_memory(
+                    manifest,
+                    wanted,
+                    free_bytes,
+                    loaded,
+                    later_bytes=later_bytes,
+                    unavailable=unavailable,
+                )
+            )
             free_bytes -= plans[-1].added_bytes
         return plans
 
     def _list_unfetched(self, manifest: Manifest) -> list[str]:
         unfetched = []
         for name in manifest.variants:
-            files = list_files(manifest, self._config.tier, absent=manifest.variants.keys() - {name})
+            files = list_files(
+                manifest, self._config.tier, absent=manifest.variants.keys() - {name}
+            )
             if not all(self.store.count_bytes(file.sha256) for file in files):
                 unfetched.append(name)
         return unfetched
@@ -73,22 +103,28 @@ class Provision:
     def prepare(self, session: Session | None, manifest: Manifest, plan: MemoryPlan) -> ModelCopied:
         """Fetch a version of a model and load the planned variants, unless the node has them.
 
-        `session` leads to the controller. It is None when a node starts again with the release on its disk.
-        An edge or cloud is then "hurried", unless the site emulates something: it loads only whole networks, so that it serves sooner.
-        Its SpeedMeter loads the other segments later. The returned event tells the node that it has the model.
+        `session` leads to the controller. It is None when a node starts again with the release on
+        its disk. An edge or cloud is then "hurried", unless the site emulates something: it loads
+        only whole networks, so that it serves sooner. Its SpeedMeter loads the other segments
+        later. The returned event tells the node that it has the model.
         Raises the errors of `fetch_file` and of `WorkerSupervisor.call`.
         """
         config = self._config
-        is_hurried = session is None and config.tier != "device" and not config.topology.describe_emulation()
+        is_hurried = (
+            session is None and config.tier != "device" and not config.topology.describe_emulation()
+        )
         for file in list_files(manifest, config.tier, plan.absent):
-            # `fetch_file` also verifies a stored file. A hurried node skips the full model's weights, which the engine verifies on use.
+            # `fetch_file` also verifies a stored file. A hurried node skips the full model's
+            # weights, which the engine verifies on use.
             is_skipped = is_hurried and file == manifest.variants[manifest.full_variant].weights
             if not is_skipped or self.store.count_bytes(file.sha256) != file.num_bytes:
                 fetch_file(session, file, self.store)
+
         return_free_memory()
         key = f"{manifest.model}@{manifest.version}"
         if self.is_loaded(manifest, plan):
-            return ModelCopied(key=key, manifest=manifest)  # this manifest may have newer measurements than the engine's
+            # This manifest may have newer measurements than the engine's.
+            return ModelCopied(key=key, manifest=manifest)
         return self._load(LoadModel(key, manifest, plan=plan, is_hurried=is_hurried))
 
     def restore_files(self, session: Session) -> None:
@@ -101,7 +137,11 @@ class Provision:
     def is_loaded(self, manifest: Manifest, plan: MemoryPlan) -> bool:
         """Whether the worker has this version as planned."""
         loaded = self._find_loaded(manifest)
-        return loaded is not None and set(plan.variants) <= set(loaded.variants) and plan.absent == loaded.absent
+        return (
+            loaded is not None
+            and set(plan.variants) <= set(loaded.variants)
+            and plan.absent == loaded.absent
+        )
 
     def _find_loaded(self, manifest: Manifest) -> MemoryPlan | None:
         call = self.workers.models.get(f"{manifest.model}@{manifest.version}")

@@ -1,16 +1,21 @@
-"""The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
+"""The thread of a node that fetches, verifies and loads the releases of its controller, and keeps
+the one in use for the next start.
 
-The process calls `first` before it serves. Later, the state machine asks for LoadRelease and KeepRelease.
-Loading has these steps, and ends with a ReleaseLoaded:
+The process calls `first` before it serves. Later, the state machine asks for LoadRelease and
+KeepRelease. Loading has these steps, and ends with a ReleaseLoaded:
 
-    1. Fetch the release. A node with keys takes it only with its own signature or that of its controller.
+    1. Fetch the release. A node with keys takes it only with its own signature or that of its
+       controller.
     2. Fetch the manifests, and the files that this tier needs.
-    3. If the release brings a new model or code, begin its probation (runtime/node/release_record.py).
+    3. If the release brings a new model or code, begin its probation
+       (runtime/node/release_record.py).
     4. Load the models, and on a device the policies.
 
-A running node takes a release only as a whole. A starting device has nothing else to serve, so one model is enough for it.
+A running node takes a release only as a whole. A starting device has nothing else to serve, so one
+model is enough for it.
 
-A probation counts a crash on the disk in advance. The node takes that back when it has survived for a while after `end_loading`.
+A probation counts a crash on the disk in advance. The node takes that back when it has survived for
+a while after `end_loading`.
 """
 
 from __future__ import annotations
@@ -33,9 +38,22 @@ from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_b
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.core.events import DropModel, KeepRelease, LoadRelease, ReleaseLoaded, Tick
-from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits, decode_limits
+from drlctl.runtime.core.policy import (
+    DEFAULT_LIMITS,
+    DevicePolicy,
+    PolicyStore,
+    RequestLimits,
+    decode_limits,
+)
 from drlctl.runtime.energy.model import ComputePower
-from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost, describe_error
+from drlctl.runtime.errors import (
+    DrlctlError,
+    InvalidRelease,
+    NotAllowed,
+    NotStored,
+    PeerLost,
+    describe_error,
+)
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.identity import split_address
@@ -54,9 +72,13 @@ log = logging.getLogger(__name__)
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 NUM_CHILD_ATTEMPTS = 4
-"""Number of attempts after which a node gives up if its parent process waits for it, so that the parent can report the reason."""
+"""Number of attempts after which a node gives up if its parent process waits for it, so that the
+parent can report the reason.
+"""
 REFILL_PERIOD_S = 10.0
-"""How often a device checks whether variants fit now, for example because an old version has been dropped."""
+"""How often a device checks whether variants fit now, for example because an old version has been
+dropped.
+"""
 FAILED_REFILL_PAUSE_S = 3600.0
 REPAIR_PAUSE_S = 10.0
 """The shortest time between two checks of the models' files."""
@@ -92,10 +114,13 @@ class Configurator(Protocol):
         """The number of the membership, and the faults of the machine."""
 
     def fits(self, site_config: str) -> bool:
-        """Whether the node has the configuration that this configuration gives it.  Raises DrlctlError if it could not start with that."""
+        """Whether the node has the configuration that this configuration gives it.
+
+        Raises DrlctlError if it could not start with that.
+        """
 
     def read_limits(self, site_config: str) -> RequestLimits:
-        """The limits in this configuration.  They need no restart."""
+        """The limits in this configuration. They need no restart."""
 
     def restart(self) -> None:
         """Finish the accepted requests, and start the process again."""
@@ -112,8 +137,10 @@ class OtherConfiguration(Exception):
 class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     """Performs instructions about releases.
 
-    `provision` has the node's file store and its worker process, into which the loader loads new versions.
-    `policies`: None in a process that runs no policies. The returned events have `at_s=0.0`, because the node sets their time.
+    `provision` has the node's file store and its worker process, into which the loader loads new
+    versions.
+    `policies`: None in a process that runs no policies. The returned events have `at_s=0.0`,
+    because the node sets their time.
     """
 
     def __init__(
@@ -134,7 +161,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._policies = policies
         self._configurator = configurator
         self.power: ComputePower | None = None
-        """The power that the device has measured with its first model; None if it has not measured any."""
+        """The power that the device has measured with its first model.
+
+        It is None if it has not measured any.
+        """
         self.has_resumed = False
         """Whether the node has started with the release that it used last."""
         self._risky: set[ReleaseRef] = set()
@@ -149,9 +179,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._skipped: list[Exception] = []
         """The errors of the parts that the last load has left out."""
         self._hashes: dict[ReleaseRef, list[str]] = {}
-        """The hashes of the files of each release that was loaded. Empty until the node has its first release."""
+        """The hashes of the files of each release that was loaded.
+
+        Empty until the node has its first release.
+        """
         place, key = split_address(config.controller)
-        name = sha256((key or place).encode()).hexdigest()[:16]  # a controller's key stays when its address changes
+        # A controller's key stays when its address changes.
+        name = sha256((key or place).encode()).hexdigest()[:16]
         self.record = ReleaseRecord(self._store.directory / f"{config.tier}-{name}.json")
 
     @property
@@ -165,7 +199,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().submit(job)
 
     def tick(self, at_s: float) -> None:
-        """Let the thread write the release record and any unsaved files, load further variants, and repair files, if that is due."""
+        """Let the thread write the release record and any unsaved files, load further variants, and
+        repair files, if that is due.
+        """
         if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
         if at_s >= self._refill_at_s and self._provision.lacks_variants:
@@ -186,14 +222,18 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().close()
 
     def first(self) -> ReleaseLoaded | None:
-        """The release with which the node starts: the one that it used last, or else the controller's.
+        """The release with which the node starts: the one that it used last, or else the
+        controller's.
 
-        Returns None without a controller. Otherwise it waits for the release, and reports failures to the log and the controller.
-        Raises OtherConfiguration, and InvalidRelease in a child process that has failed NUM_CHILD_ATTEMPTS times.
+        Returns None without a controller. Otherwise it waits for the release, and reports failures
+        to the log and the controller.
+        Raises OtherConfiguration, and InvalidRelease in a child process that has failed
+        NUM_CHILD_ATTEMPTS times.
         """
         if not self._config.controller:
             return None
         configured = self._configurator.number if self._configurator else 0
+
         # The last release is of no use if the node has been configured from another one.
         if (ref := self.record.last) is not None and configured in (0, ref.number):
             if (loaded := self._attempt(ref, None)).models or not loaded.error:
@@ -218,9 +258,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                         self._keep(ref)
                         return loaded
                     reason = error = loaded.error[:MAX_ERROR_CHARS]
-                # As a last resort, a device takes any release on its disk, even one whose probation it did not survive.
+                # As a last resort, a device takes any release on its disk, even one whose probation
+                # it did not survive.
                 for ref in reversed(self.record.content.used):
-                    if self._config.tier == "device" and (loaded := self._attempt(ref, None)).models:
+                    if (
+                        self._config.tier == "device"
+                        and (loaded := self._attempt(ref, None)).models
+                    ):
                         return loaded
                 num_attempts += 1
                 if self._config.exit_with_parent and num_attempts == NUM_CHILD_ATTEMPTS:
@@ -232,7 +276,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _ask_for_release(self, session: Session, error: str) -> ReleaseRef:
         session.send(
-            NodeReport(name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)), timeout_s=HANDSHAKE_MS / 1e3
+            NodeReport(
+                name=self._config.name, tier=self._config.tier, release=ReleaseView(error=error)
+            ),
+            timeout_s=HANDSHAKE_MS / 1e3,
         )
         while (received := session.receive(CONNECT_S)) is not None:
             match received[0]:
@@ -260,17 +307,24 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             return None
         if isinstance(job, KeepRelease):
             if job.restarts or job.ref in self._risky:
-                # The probation begins again, because the first requests may come long after the loading.
+                # The probation begins again, because the first requests may come long after the
+                # loading.
                 self.record.begin_probation(job.ref)
                 self.record.end_loading(time.perf_counter())
             self._keep(job.ref)
             if job.restarts and self._configurator is not None:
-                # Without the record and the files on the disk, the node might start with the old release again.
+                # Without the record and the files on the disk, the node might start with the old
+                # release again.
                 if not self.record.is_saved or self._unkept:
                     self._unkept = None
-                    return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)
+                    return ReleaseLoaded(
+                        ref=job.ref,
+                        error="its settings need a restart, but the node cannot write to its disk",
+                        at_s=0.0,
+                    )
                 self._configurator.restart()
             return None
+
         try:
             with StoppableSession(self._context, self._controller, self._cancelled) as session:
                 return self._attempt(job.ref, session)
@@ -280,7 +334,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     # ------------------------------------------------------------ loading
 
     def _attempt(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
-        """Load a release; without a session, only from the disk. On a full disk, the files of earlier releases make room."""
+        """Load a release; without a session, only from the disk.
+
+        On a full disk, the files of earlier releases make room.
+        """
         known = set(self._workers.models)
         try:
             try:
@@ -291,7 +348,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 return self._load(ref, session)
         except OtherConfiguration:
             raise
-        except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
+        # Whatever the files contain, the node goes on with the release that it has.
+        except Exception as exc:  # noqa: BLE001
             for key in self._workers.models.keys() - known:
                 self._workers.call(DropModel(key=key))
             return ReleaseLoaded(ref=ref, error=describe_error(exc), at_s=0.0)
@@ -302,45 +360,79 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._skipped = []
         if session:
             self.record.check(ref)
-        data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
+
+        data = fetch_small(
+            session,
+            StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes),
+            self._store,
+        )
         release = read_release(data)
         keys = self._config.signers_dir
         if keys is not None and not is_signed_by(data, Keyring(keys).read_signers()):
-            raise InvalidRelease("no trusted key has signed the release; expected that of the site's controller")
+            raise InvalidRelease(
+                "no trusted key has signed the release; expected that of the site's controller"
+            )
+
         limits = DEFAULT_LIMITS
         needs_restart = False
         if self._configurator:
             limits = self._configurator.read_limits(release.site_config)
             with self._optional():
                 needs_restart = not self._configurator.fits(release.site_config)
-            # Releases on the disk configure a starting node only once, or two that fail would take turns for ever.
+            # Releases on the disk configure a starting node only once, or two that fail would take
+            # turns for ever.
             if needs_restart and not self._hashes and (session or not self._configurator.number):
                 raise OtherConfiguration(release)
+
         models = release.models
-        hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
+        hashes = [
+            ref.sha256,
+            *(file.sha256 for file in release.policy_files),
+            *(model.manifest.sha256 for model in models),
+        ]
         self._store.hold("loaded", hashes)  # the store evicts no file that is held
         manifests = []
         for model in models:
             with self._optional():
                 manifests.append(self._fetch_manifest(model, session))
+
         hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
         self._store.hold("loaded", hashes)  # again, with the files that the manifests name
-        plans = list(zip(manifests, self._provision.plan(manifests, limits.allowance, can_fetch=session is not None), strict=True))
-        if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
-            for file in (file for manifest, plan in plans for file in list_files(manifest, self._config.tier, plan.absent)):
+        plans = list(
+            zip(
+                manifests,
+                self._provision.plan(manifests, limits.allowance, can_fetch=session is not None),
+                strict=True,
+            )
+        )
+
+        # Before the probation, so that a power cut during a long download does not count against
+        # the release.
+        if session is not None:
+            for file in (
+                file
+                for manifest, plan in plans
+                for file in list_files(manifest, self._config.tier, plan.absent)
+            ):
                 fetch_parts(session, file, self._store)
-        has_new_model = not all(self._provision.is_loaded(manifest, plan) for manifest, plan in plans)
+
+        has_new_model = not all(
+            self._provision.is_loaded(manifest, plan) for manifest, plan in plans
+        )
         if has_new_model or any(policy.policy_spec for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
+
         prepared = []
         for manifest, plan in plans:
             with self._optional():
                 prepared.append(self._provision.prepare(session, manifest, plan))
+
         if models and not prepared:
             raise self._skipped[-1]
         if self._config.measures_power and not self._hashes:  # only with the first release
             self._measure_power(prepared[0].key)
+
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
         self._hashes[ref] = hashes
         self._allowance = limits.allowance
@@ -349,7 +441,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             ref=ref,
             models=tuple(prepared),
             policies=policies,
-            moved_to=release.find_move_address(self._config.name, ring.own.public) if ring else None,
+            moved_to=release.find_move_address(self._config.name, ring.own.public)
+            if ring
+            else None,
             limits=decode_limits(self.record.limits, limits),
             error="; ".join(map(str, self._skipped)),
             needs_restart=needs_restart,
@@ -357,13 +451,19 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         )
 
     def _refill(self) -> None:
-        manifests = [call.manifest for call in self._workers.models.values() if call.plan and call.plan.absent]
+        manifests = [
+            call.manifest
+            for call in self._workers.models.values()
+            if call.plan and call.plan.absent
+        ]
         plans = self._provision.plan(manifests, self._allowance, can_fetch=True)
         pause_s = REFILL_PERIOD_S
         try:
             for manifest, plan in zip(manifests, plans, strict=True):
                 if plan.added_bytes:
-                    with StoppableSession(self._context, self._controller, self._closing) as session:
+                    with StoppableSession(
+                        self._context, self._controller, self._closing
+                    ) as session:
                         self._provision.prepare(session, manifest, plan)
         except DrlctlError as exc:
             log.warning("further variants seem to fit the memory, but cannot be loaded: %s", exc)
@@ -387,9 +487,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             log_state("the device has measured its power", msgspec.structs.asdict(self.power))
 
     def _load_policies(
-        self, release: Release, manifests: Sequence[Manifest], max_drift: float, allowance: Allowance, session: Session | None
+        self,
+        release: Release,
+        manifests: Sequence[Manifest],
+        max_drift: float,
+        allowance: Allowance,
+        session: Session | None,
     ) -> dict[str, DevicePolicy]:
-        """A starting device that cannot run a custom policy uses the pretrained one that comes with it."""
+        """A starting device that cannot run a custom policy uses the pretrained one that comes with
+        it.
+        """
         policies = {}
         for manifest in manifests:
             released = release.policies.get(manifest.model)
@@ -402,31 +509,48 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             for policy_spec, stored in choices:
                 with self._optional():
                     files = [fetch_small(session, file, self._store) for file in stored]
-                    policies[manifest.model] = self._policies.load(policy_spec, files, manifest, max_drift, allowance, self.power)
+                    policies[manifest.model] = self._policies.load(
+                        policy_spec, files, manifest, max_drift, allowance, self.power
+                    )
                     break
         return policies
 
     @contextmanager
     def _optional(self) -> Iterator[None]:
-        """Load a part of a release that a starting device can do without. The first start under `drlctl up` or `init` needs all."""
+        """Load a part of a release that a starting device can do without.
+
+        The first start under `drlctl up` or `init` needs all.
+        """
         try:
             yield
         except Exception as exc:
-            if self._hashes or self._config.tier != "device" or (self._config.exit_with_parent and not self.record.content.used):
+            if (
+                self._hashes
+                or self._config.tier != "device"
+                or (self._config.exit_with_parent and not self.record.content.used)
+            ):
                 raise
             log.warning("a part of the release cannot be loaded: %s", exc)
             self._skipped.append(exc)
 
     def _fetch_manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
-        manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")
+        manifest = parse_manifest(
+            fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}"
+        )
         if (manifest.model, manifest.version) != (model.model, model.version):
-            raise InvalidRelease(f"expected version {model.version} of {model.model}, got version {manifest.version} of {manifest.model}")
+            raise InvalidRelease(
+                f"expected version {model.version} of {model.model}, got version {manifest.version}"
+                f" of {manifest.model}"
+            )
         return manifest
 
     # ------------------------------------------------------------ the next start
 
     def _keep(self, ref: ReleaseRef) -> None:
-        """Make this the release of the next start. If some of its files do not fit on the disk, a later Tick tries again."""
+        """Make this the release of the next start.
+
+        If some of its files do not fit on the disk, a later Tick tries again.
+        """
         self._store.keep_unsaved()
         self._unkept = ref if self._store.unsaved else None
         if self._unkept is None:

@@ -1,11 +1,12 @@
 """The part of a node that knows its speed for each version of a model (runtime/inference/speed.py).
 
-A version is measured when it appears, and when a backend or accelerator fails or returns.
-From then on, the durations of requests update the speed (`add`).  A node that has computed nothing for a while measures
-again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
+A version is measured when it appears, and when a backend or accelerator fails or returns. From then
+on, the durations of requests update the speed (`add`). A node that has computed nothing for a while
+measures again, or else a node that was slow once would never get work again. An emulated tier has
+the speed that it emulates.
 
-On each Poll, the worker process calls `report_speeds`, which also starts the due measurements in a thread.
-A full measurement runs all variants and stages, and then batches.  A check is a single run.
+On each Poll, the worker process calls `report_speeds`, which also starts the due measurements in a
+thread. A full measurement runs all variants and stages, and then batches. A check is a single run.
 """
 
 from __future__ import annotations
@@ -32,17 +33,30 @@ from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 log = logging.getLogger(__name__)
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 15.0, 60.0
-"""First and longest pause between two measurements; it doubles.  The first is short, because a host is often busy when a node starts."""
+"""First and longest pause between two measurements; it doubles.
+
+The first is short, because a host is often busy when a node starts.
+"""
 PAUSE_FACTOR = 100
 """The longest pause is also at least this multiple of a measurement's duration."""
 NUM_FULL = 2
-"""Number of full measurements, which occupy a small device for seconds.  Later ones are single runs, as are those of a node in use."""
+"""Number of full measurements, which occupy a small device for seconds.
+
+Later ones are single runs, as are those of a node in use.
+"""
 SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
-"""A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or DEVICE_CHECK_S on a device."""
+"""A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or
+DEVICE_CHECK_S on a device.
+"""
 DEVICE_CHECK_FACTOR = 20
-"""A device pauses for this multiple of a check's duration, because checks take the processor from applications that compute there."""
+"""A device pauses for this multiple of a check's duration, because checks take the processor from
+applications that compute there.
+"""
 COMPUTE_BOUND_S = 0.05
-"""A CPU tries no batches of a model that takes longer. That would delay its start by six such runs."""
+"""A CPU tries no batches of a model that takes longer.
+
+That would delay its start by six such runs.
+"""
 
 
 @dataclass(slots=True)
@@ -60,7 +74,10 @@ class _Version:
     is_check: bool = False
     """Whether its next measurement is only one run."""
     setup: tuple[bool, Sequence[str]] | None = None
-    """Whether its engine has fallen back from a backend or an accelerator, and its variants. A change starts the measurements anew."""
+    """Whether its engine has fallen back from a backend or an accelerator, and its variants.
+
+    A change starts the measurements anew.
+    """
 
 
 class _Measurement(NamedTuple):
@@ -72,9 +89,12 @@ class _Measurement(NamedTuple):
 
 
 class SpeedMeter:
-    """The speeds for the models in `engines`, which may change.  Compute threads call only `make_way` and `add`.
+    """The speeds for the models in `engines`, which may change.
 
-    `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node without loaded models, so that only requests tell.
+    Compute threads call only `make_way` and `add`.
+
+    `emulated`: the slowdown of an emulated tier. `may_measure`: False on a node without loaded
+    models, so that only requests tell.
     `max_batch`: the tier's setting; None lets the meter find the useful batch size.
     """
 
@@ -104,16 +124,32 @@ class SpeedMeter:
         self._computed_at_s = -math.inf
 
     def make_way(self) -> None:
-        """Cancel a repeated measurement because a request begins.  Each would slow the other down."""
+        """Cancel a repeated measurement because a request begins.
+
+        Each would slow the other down.
+        """
         self._repeated.cancel()
 
-    def add(self, engine: Engine, variant: str, stages: Timing, decoding: Timing, *, is_alone: bool, is_whole: bool = True) -> None:
-        """Add the timings of a request's stages and decoding to the speed estimate of the engine's model version."""
+    def add(
+        self,
+        engine: Engine,
+        variant: str,
+        stages: Timing,
+        decoding: Timing,
+        *,
+        is_alone: bool,
+        is_whole: bool = True,
+    ) -> None:
+        """Add the timings of a request's stages and decoding to the speed estimate of the engine's
+        model version.
+        """
         at_s = time.perf_counter()
         if stages.reference_s:
             self._computed_at_s = at_s
         if (version := self._versions.get(engine.manifest.version)) is not None:
-            version.estimate.add(variant, stages, decoding, at_s, is_alone=is_alone, is_whole=is_whole)
+            version.estimate.add(
+                variant, stages, decoding, at_s, is_alone=is_alone, is_whole=is_whole
+            )
 
     def has_measured(self, engine: Engine) -> bool:
         """Whether an engine's model has run on random inputs. Some models refuse them."""
@@ -126,15 +162,25 @@ class SpeedMeter:
         for version in self._versions.values() if self._may_measure else ():
             self._take(self._measure(version))
 
-    def report_speeds(self, at_s: float, *, may_repeat: bool, is_needed: bool = False) -> dict[str, Speed]:
-        """Version -> its speed, if that is known.  It also starts a measurement that is due; a repeated one only with `may_repeat`.
+    def report_speeds(
+        self, at_s: float, *, may_repeat: bool, is_needed: bool = False
+    ) -> dict[str, Speed]:
+        """Version -> its speed, if that is known.
 
-        `is_needed`: whether the node is in use: a downstream node has pinged lately, or this device has had a request.
+        It also starts a measurement that is due; a repeated one only with `may_repeat`.
+
+        `is_needed`: whether the node is in use: a downstream node has pinged lately, or this device
+        has had a request.
         """
         self._find_versions()
         while self._thread.done:
             self._take(self._thread.done.popleft())
-        speeds = {name: speed for name, version in self._versions.items() if (speed := self._estimate_speed(version, at_s))}
+
+        speeds = {
+            name: speed
+            for name, version in self._versions.items()
+            if (speed := self._estimate_speed(version, at_s))
+        }
         may_repeat = may_repeat and self._emulated is None
         if self._may_measure and not self._is_measuring and at_s >= self.begin_at_s:
             self._start_due(speeds, at_s, may_repeat=may_repeat, is_needed=is_needed)
@@ -153,21 +199,36 @@ class SpeedMeter:
         return replace(speed, **version.batches._asdict())
 
     def _find_versions(self) -> None:
-        """Follow the engines: add new versions, forget dropped ones, and measure anew after a change of an engine's setup."""
+        """Follow the engines: add new versions, forget dropped ones, and measure anew after a
+        change of an engine's setup.
+        """
         engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
-        self._versions = {name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()}
+        self._versions = {
+            name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()
+        }
         for name, engine in engines.items():
             if (setup := (bool(engine.fallback), engine.variants)) != self._versions[name].setup:
                 self._versions[name] = _Version(engine, self._versions[name].estimate, setup=setup)
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
-    def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
-        """Start to measure a version that was never measured, or else the stale one with the oldest measurement."""
+    def _start_due(
+        self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool
+    ) -> None:
+        """Start to measure a version that was never measured, or else the stale one with the oldest
+        measurement.
+        """
         for name, version in sorted(self._versions.items(), key=lambda item: item[1].measured_at_s):
             speed = speeds.get(name)
-            is_slow = bool(is_needed and speed and version.fastest and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown)
+            is_slow = bool(
+                is_needed
+                and speed
+                and version.fastest
+                and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown
+            )
             version.is_check = is_needed or version.num_full >= NUM_FULL
-            age_s = at_s - max(version.measured_at_s, self._computed_at_s)  # a request shows the speed too
+
+            # A request shows the speed too.
+            age_s = at_s - max(version.measured_at_s, self._computed_at_s)
             is_stale = age_s >= (self._check_s if is_slow else version.pause_s)
             if not version.pause_s or (may_repeat and is_stale and at_s >= self._repeat_at_s):
                 self._is_measuring = True
@@ -189,7 +250,8 @@ class SpeedMeter:
                     return_free_memory()
         except UnknownModel as exc:
             log.warning("a part of the model cannot be loaded: %s", exc)
-        except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
+        # A model may refuse random inputs with any error, and still answer requests.
+        except Exception as exc:  # noqa: BLE001
             log.debug("%s was not measured: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
 
@@ -210,6 +272,7 @@ class SpeedMeter:
             version.fastest = min(speed, version.fastest or speed, key=lambda one: one.slowdown)
         if self._tier == "device" and version.is_check:
             self._repeat_at_s = ended_at_s + DEVICE_CHECK_FACTOR * (ended_at_s - began_at_s)
+
         longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))
         version.pause_s = min(max(2 * version.pause_s, FIRST_PAUSE_S), longest_s)
         version.measured_at_s = ended_at_s

@@ -1,4 +1,5 @@
-"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds who is to blame.
+"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds
+who is to blame.
 
     what happens to the process                     its jobs
     it crashes, or is killed                        they are retried, each alone on the node
@@ -28,7 +29,16 @@ from dataclasses import dataclass
 from msgspec import DecodeError
 from msgspec.structs import replace
 
-from drlctl.runtime.core.events import ComputedBatch, DropModel, Event, Inspect, Run, RunBatch, Tick, fail_job
+from drlctl.runtime.core.events import (
+    ComputedBatch,
+    DropModel,
+    Event,
+    Inspect,
+    Run,
+    RunBatch,
+    Tick,
+    fail_job,
+)
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
 from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
@@ -55,11 +65,15 @@ from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 
 GRACE_S = 1.0
-"""The grace period, in which a cancelled job must stop, is this time plus that for loading the models, which a kill would cost."""
+"""The grace period, in which a cancelled job must stop, is this time plus that for loading the
+models, which a kill would cost.
+"""
 SILENT_PERIODS = 3
 """Grace periods in which an inspection must end, and a Poll must be answered."""
 ISOLATED_PERIODS = 6
-"""Grace periods for which a suspect keeps the node to itself, for each process that it may have ended."""
+"""Grace periods for which a suspect keeps the node to itself, for each process that it may have
+ended.
+"""
 FROZEN_S = 3.0
 """A longer time without a call of `watch` means that the whole machine was suspended."""
 CALL_S = 600.0
@@ -77,7 +91,10 @@ RELOAD_S = 30.0
 UNMEASURED_SLOWDOWN = 100.0
 """The slowdown that the self-test assumes for a model whose speed is unknown."""
 INSPECTOR = -1
-"""The slot for inspections. They have their own, because a cache hit saves the wait for the others."""
+"""The slot for inspections.
+
+They have their own, because a cache hit saves the wait for the others.
+"""
 
 
 class _Child:
@@ -90,8 +107,12 @@ class _Child:
         self._calls = Channel(ours, CallReply)
         with theirs:
             self.pid = FORK_SERVER.fork(theirs)
+
         self.control = self._connect(WorkerStatus)
-        num_workers = max(config.machine.choose_cores(count_usable_cores()), MAX_BACKEND_WORKERS if config.backend.urls else 1)
+        num_workers = max(
+            config.machine.choose_cores(count_usable_cores()),
+            MAX_BACKEND_WORKERS if config.backend.urls else 1,
+        )
         self.slots = {slot: self._connect(Done) for slot in (*range(num_workers), INSPECTOR)}
         ours.send(b".")
         self._calls.send(config)
@@ -137,7 +158,10 @@ class _Task:
 
 
 class WorkerSupervisor:
-    """The node's side of its worker process. `call` blocks, and is for any thread. The other methods are for the event loop."""
+    """The node's side of its worker process.
+
+    `call` blocks, and is for any thread. The other methods are for the event loop.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         self.models: dict[str, LoadModel] = {}
@@ -180,7 +204,10 @@ class WorkerSupervisor:
     # ------------------------------------------------------------ models
 
     def call(self, call: Call) -> CallReply:
-        """Let the worker perform a call, and remember it for its successors. Raises UnknownModel, InvalidConfig and SystemFailure."""
+        """Let the worker perform a call, and remember it for its successors.
+
+        Raises UnknownModel, InvalidConfig and SystemFailure.
+        """
         with self._calling:
             began_at_s = time.perf_counter()
             if isinstance(call, DropModel):
@@ -189,15 +216,20 @@ class WorkerSupervisor:
                 with suppress(ChildProcessError):  # that has freed the memory too
                     self._child.call(call)
                 return CallReply()
+
             try:
                 try:
                     reply = self._revive().call(call)
-                except OSError:  # a request may have been the cause, and the new process gets none during the call
+                # A request may have been the cause, and the new process gets none during the call.
+                except OSError:
                     reply = self._revive().call(call)
             except OSError as exc:
                 raise SystemFailure(str(exc)) from exc
+
             if reply.error:
-                raise {kind.exit_code: kind for kind in (UnknownModel, InvalidConfig)}.get(reply.exit_code, SystemFailure)(reply.error)
+                raise {kind.exit_code: kind for kind in (UnknownModel, InvalidConfig)}.get(
+                    reply.exit_code, SystemFailure
+                )(reply.error)
             if isinstance(call, LoadModel):
                 self.models[call.key] = replace(call, is_recovery=True)
                 load_s = time.perf_counter() - began_at_s
@@ -205,6 +237,7 @@ class WorkerSupervisor:
                 self._grace_s = max(self._grace_s, GRACE_S + load_s)
             elif isinstance(call, StartSlots):
                 self._start = replace(call, is_hurried=True)
+
             self.status = reply.status or self.status
             return reply
 
@@ -219,7 +252,9 @@ class WorkerSupervisor:
             self._child = _Child(self._config)
             for call in filter(None, (*self.models.values(), self._start)):
                 if error := self._child.call(call, limit_s).error:
-                    log_state("a model has failed in the new worker process", {"reason": error}, "warning")
+                    log_state(
+                        "a model has failed in the new worker process", {"reason": error}, "warning"
+                    )
         except OSError:
             self.can_start = False
             raise
@@ -301,7 +336,11 @@ class WorkerSupervisor:
     # ------------------------------------------------------------ jobs
 
     def attach(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[Event], None]) -> None:
-        """Begin to take jobs. The loop calls `deliver` with each result, and with a Tick if `status` or `fault` has changed."""
+        """Begin to take jobs.
+
+        The loop calls `deliver` with each result, and with a Tick if `status` or `fault` has
+        changed.
+        """
         self._loop = loop
         self._deliver = deliver
         self._serve(self._child)
@@ -318,7 +357,9 @@ class WorkerSupervisor:
         if isinstance(job, Inspect):
             self._waiting.append(_Task(job, INSPECTOR, [job.request_id]))
         else:
-            self._waiting.append(_Task(job, job.rows[0].worker, [row.request_id for row in job.rows]))
+            self._waiting.append(
+                _Task(job, job.rows[0].worker, [row.request_id for row in job.rows])
+            )
         self._dispatch()
 
     def _dispatch(self) -> None:
@@ -326,6 +367,7 @@ class WorkerSupervisor:
             if failure := self._find_failure(task):
                 self._waiting.remove(task)
                 self._fail(task, *failure)
+
         for task in self._waiting.copy():
             if self._serving is None or (self._isolated and self._must_wait(task)):
                 break
@@ -333,7 +375,11 @@ class WorkerSupervisor:
                 self._waiting.remove(task)
                 self._running[task.slot] = task
                 task.started_at_s = time.perf_counter()
-                task.kill_at_s = task.started_at_s + SILENT_PERIODS * self._grace_s if task.slot == INSPECTOR else math.inf
+                task.kill_at_s = (
+                    task.started_at_s + SILENT_PERIODS * self._grace_s
+                    if task.slot == INSPECTOR
+                    else math.inf
+                )
                 self._serving.slots[task.slot].send(task.job)
         self.busy.set(bool(self._running))
 
@@ -347,24 +393,36 @@ class WorkerSupervisor:
             return None
         if self._history.may_blame_inputs(time.perf_counter()):
             return "bad_input", f"refuses this input: {task.accusation}"
+
         # After `internal`, the scheduler would retry a cancelled job, which would hang again.
         status: Status = "overload" if task.is_cancelled else "internal"
         return status, f"has been unreliable lately, and {task.accusation}"
 
     def _must_wait(self, task: _Task) -> bool:
-        """Whether this task or a running one must run alone. A job that takes long does not block the others for ever."""
+        """Whether this task or a running one must run alone.
+
+        A job that takes long does not block the others for ever.
+        """
         for other in self._running.values():
-            count = self._isolated.count(task.request_ids[0]) + self._isolated.count(other.request_ids[0])
+            count = self._isolated.count(task.request_ids[0]) + self._isolated.count(
+                other.request_ids[0]
+            )
             if time.perf_counter() < other.started_at_s + count * ISOLATED_PERIODS * self._grace_s:
                 return True
         return False
 
     def cancel(self, slot: int, expected_s: float) -> None:
-        """Stop a slot's job, unless it has ended. It still gets a result. One operator may take all of its expected time."""
+        """Stop a slot's job, unless it has ended.
+
+        It still gets a result. One operator may take all of its expected time.
+        """
         for task in (*self._waiting, *self._running.values()):
             task.is_cancelled |= task.slot == slot
         if self._serving is not None and slot in self._running:
-            self._running[slot].kill_at_s = max(time.perf_counter(), self._running[slot].started_at_s + 2 * expected_s) + self._grace_s
+            self._running[slot].kill_at_s = (
+                max(time.perf_counter(), self._running[slot].started_at_s + 2 * expected_s)
+                + self._grace_s
+            )
             self._serving.control.send(Interrupt(slot, self._serving.slots[slot].num_sent))
         self._dispatch()
 
@@ -376,16 +434,25 @@ class WorkerSupervisor:
         """Ask the worker for its status."""
         if self._serving is not None:
             self._serving.control.send(poll)
-            self._silent_at_s = min(self._silent_at_s, time.perf_counter() + SILENT_PERIODS * self._grace_s)
+            self._silent_at_s = min(
+                self._silent_at_s, time.perf_counter() + SILENT_PERIODS * self._grace_s
+            )
 
     def watch(self, at_s: float) -> None:
         """Kill the process if a job hangs. Call it every second or two."""
-        if self._calling.locked() or at_s > self._watched_at_s + FROZEN_S:  # loading a model may stall all jobs too
+        # Loading a model may stall all jobs too.
+        if self._calling.locked() or at_s > self._watched_at_s + FROZEN_S:
             self._spared_until_s = at_s + self._grace_s
         self._watched_at_s = at_s
-        if self._running and at_s > max(self._spared_until_s, min(self._silent_at_s, *(task.kill_at_s for task in self._running.values()))):
-            # Any job that has run for as long may be the cause, because one that holds the interpreter's lock stalls them all.
-            self._replace([task for task in self._running.values() if at_s > task.started_at_s + GRACE_S])
+        if self._running and at_s > max(
+            self._spared_until_s,
+            min(self._silent_at_s, *(task.kill_at_s for task in self._running.values())),
+        ):
+            # Any job that has run for as long may be the cause, because one that holds the
+            # interpreter's lock stalls them all.
+            self._replace(
+                [task for task in self._running.values() if at_s > task.started_at_s + GRACE_S]
+            )
         elif self._waiting:
             self._dispatch()
 
@@ -397,16 +464,22 @@ class WorkerSupervisor:
         except (ConnectionError, DecodeError, ValueError, MalformedMessage):
             self._replace([])
             return
+
         if slot is None:
             self._silent_at_s = math.inf
             self.lacks_files |= message.lacks_files
             # A new process has not measured the speeds yet.
             versions = {call.manifest.version for call in list(self.models.values())}
-            message.speeds = {version: speed for version, speed in (self.status.speeds | message.speeds).items() if version in versions}
+            message.speeds = {
+                version: speed
+                for version, speed in (self.status.speeds | message.speeds).items()
+                if version in versions
+            }
             if message != self.status:
                 self.status = message
                 self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
             return
+
         task = self._running.pop(slot)
         job = task.job
         self._dispatch()
@@ -427,19 +500,27 @@ class WorkerSupervisor:
         self._deliver(replace(done, at_s=time.perf_counter()))
 
     def _fail(self, task: _Task, status: Status, reason: str) -> None:
-        self._loop.call_soon(self._report, fail_job(task.job, status, f"the {self._config.tier} {reason}", time.perf_counter()))
+        self._loop.call_soon(
+            self._report,
+            fail_job(task.job, status, f"the {self._config.tier} {reason}", time.perf_counter()),
+        )
 
     def _replace(self, hung: list[_Task]) -> None:
         """End the process, start another, and fail or retry its jobs."""
         assert self._serving is not None
         for channel in (self._serving.control, *self._serving.slots.values()):
             self._loop.remove_reader(channel.socket)
+
         if self._closed.is_set():  # a frontend's event loop outlives the node
             return
         exit_code = self._serving.end()
         self._serving = None
         reason = "hung" if hung else f"ended {describe_exit(exit_code)}"
-        log_state("the worker process starts again", {"reason": f"it {reason}", "jobs": len(self._running)}, "error")
+        log_state(
+            "the worker process starts again",
+            {"reason": f"it {reason}", "jobs": len(self._running)},
+            "error",
+        )
         self._history.record_crash(time.perf_counter())
         is_crash = exit_code != -signal.SIGKILL
         causes = hung or list(self._running.values())
@@ -452,14 +533,21 @@ class WorkerSupervisor:
                 task.accusation = f"its worker process {reason} twice while computing the input"
                 self._waiting.insert(0, task)
             elif is_repeated:
-                self._fail(task, "overload", "probably has too little memory for this input: its worker process was killed twice")
+                self._fail(
+                    task,
+                    "overload",
+                    "probably has too little memory for this input: its worker process was killed"
+                    " twice",
+                )
             else:
                 task.has_crashed = is_cause and is_crash
                 self._waiting.insert(0, task)
+
         for task in causes:
             self._suspects += task.request_ids
             if len(hung) != 1:
                 self._isolated += task.request_ids
+
         self._running.clear()
         self._dispatch()
         threading.Thread(target=self._recover, name="recovery", daemon=True).start()

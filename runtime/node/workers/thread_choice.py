@@ -1,6 +1,7 @@
 """The choice between one thread and several for a request on a node with spare cores.
 
-Several threads are faster only if the other cores are idle. That changes with what else the host does, so the node keeps measuring both.
+Several threads are faster only if the other cores are idle. That changes with what else the host
+does, so the node keeps measuring both.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import statistics
 from collections import deque
 
 NUM_KEPT = 5
-"""Number of recent durations whose median is compared, kept separately for one thread and for several."""
+"""Number of recent durations whose median is compared, kept separately for one thread and for
+several.
+"""
 NUM_FIRST = 3
 """Number of runs with one thread, and with several, before the first choice."""
 TRY_EVERY = 50

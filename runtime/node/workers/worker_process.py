@@ -1,7 +1,9 @@
-"""The program of a worker process, which has a node's engines, and does all its decoding and inference.
+"""The program of a worker process, which has a node's engines, and does all its decoding and
+inference.
 
-Its threads share the weights and any accelerator. Each reads its own channel (channel.py), so a job passes through no other thread.
-The process has no orderly exit: it is killed, or ends at once when a channel closes.
+Its threads share the weights and any accelerator. Each reads its own channel (channel.py), so a job
+passes through no other thread. The process has no orderly exit: it is killed, or ends at once when
+a channel closes.
 """
 
 from __future__ import annotations
@@ -27,7 +29,11 @@ from drlctl.runtime.core.events import DropModel, Inspect, Run
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.errors import InvalidImage, MissingFile, UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
-from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes, return_free_memory
+from drlctl.runtime.host.limits import (
+    count_usable_cores,
+    read_peak_memory_bytes,
+    return_free_memory,
+)
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
 from drlctl.runtime.media.images import load_formats
@@ -55,17 +61,27 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 log = logging.getLogger(__name__)
 
 SETTLING_S = 5.0
-"""Time after which a restarted worker measures its speed. It serves at once, because requests wait for it."""
+"""Time after which a restarted worker measures its speed.
+
+It serves at once, because requests wait for it.
+"""
 DEVICE_NICENESS = 5
-"""A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
+"""A device computes with a lower priority than its event loop.
+
+Else it reads acknowledgements late, and takes a fast link for slow.
+"""
 CHECK_PERIOD_S, CHECK_PAUSE_FACTOR = 2.0, 20
-"""The shortest pause between two checks of backends and failed accelerators, in seconds and as a multiple of a check's CPU time."""
+"""The shortest pause between two checks of backends and failed accelerators, in seconds and as a
+multiple of a check's CPU time.
+"""
 CLEAR_ERRORS = (MemoryError, RunCancelled, UnknownModel, InvalidImage)
 """The errors of a job that say nothing about whether the machine can compute."""
 
 
 def run_and_exit(function: Callable[..., object], *arguments: object) -> NoReturn:
-    """Call a function, and end the whole process with it, without the exit handlers of the process from which it was forked."""
+    """Call a function, and end the whole process with it, without the exit handlers of the process
+    from which it was forked.
+    """
     try:
         with suppress(ConnectionError):  # the node has ended
             function(*arguments)
@@ -82,7 +98,9 @@ def receive_socket(connection: socket.socket) -> socket.socket | None:
 
 
 def serve_node(connection: socket.socket) -> None:
-    """Be the worker of the node that sends its calls on this socket, after the sockets of the other channels."""
+    """Be the worker of the node that sends its calls on this socket, after the sockets of the other
+    channels.
+    """
     with suppress(OSError):  # when memory runs out, Linux then kills this process, and not the node
         Path("/proc/self/oom_score_adj").write_text("1000")
     control, *slots = iter(partial(receive_socket, connection), None)
@@ -99,13 +117,18 @@ def serve_node(connection: socket.socket) -> None:
 
 
 class _Worker:
-    def __init__(self, config: NodeConfig, control: socket.socket, slots: list[socket.socket]) -> None:
+    def __init__(
+        self, config: NodeConfig, control: socket.socket, slots: list[socket.socket]
+    ) -> None:
         self._config = config
         self._control = Channel(control, Poll | Interrupt)
         self._slots = slots
         self._engines: dict[str, Engine] = {}
         self._cancellations: list[dict[int, Cancellation]] = [{} for _ in slots]
-        """By slot and number of the job. Whichever comes first, the job or its Interrupt, adds the entry."""
+        """By slot and number of the job.
+
+        Whichever comes first, the job or its Interrupt, adds the entry.
+        """
         self._inherited_bytes = read_peak_memory_bytes()
         self._has_dropped = False
         """Whether the memory of a dropped engine is yet to be returned to the system."""
@@ -140,13 +163,17 @@ class _Worker:
         manifest = call.manifest
         source = Path(call.folder) if call.folder else StoredModel(manifest, config.open_store())
         max_threads = config.machine.choose_threads(count_usable_cores())
-        engine = self._engines.get(call.key) or Engine(source, config.machine.provider_order, max_threads, config.backend)
+        engine = self._engines.get(call.key) or Engine(
+            source, config.machine.provider_order, max_threads, config.backend
+        )
         if call.plan is not None:
             engine.compact = call.plan.compact
             engine.absent = call.plan.absent
             engine.variants = call.plan.variants
         if engine.manifest.version != manifest.version:
-            raise UnknownModel(f"{call.folder} no longer has version {manifest.version}; restart the node")
+            raise UnknownModel(
+                f"{call.folder} no longer has version {manifest.version}; restart the node"
+            )
         if manifest.images is not None:
             load_formats()
         if call.is_recovery:
@@ -180,8 +207,8 @@ class _Worker:
     def _diagnose(self, job: Run, error: Exception) -> Status:
         """The status of a failed job. If the node's own input fails too, the job is not to blame.
 
-        The process then ends, because a new one may work, as after an error of a GPU's driver.
-        The check takes one inference, so an invalid request costs at most twice as much as a valid one.
+        The process then ends, because a new one may work, as after an error of a GPU's driver. The
+        check takes one inference, so an invalid request costs at most twice as much as a valid one.
         """
         if isinstance(error, MissingFile):
             self._lacks_files = True
@@ -206,6 +233,7 @@ class _Worker:
         config = self._config
         if config.tier == "device" and call.emulated is None:
             lower_priority(DEVICE_NICENESS)  # new threads inherit it
+
         is_emulated = config.machine.emulated or call.emulated is not None
         max_batch = config.machine.batching.max_batch or (1 if is_emulated else None)
         self._meter = SpeedMeter(
@@ -219,20 +247,27 @@ class _Worker:
             self._meter.begin_at_s = time.perf_counter() + SETTLING_S
         else:
             self._meter.measure_all()
+
         self._computer = ComputeWorker(self._engines, self._meter, self._diagnose)
-        slots = [partial(self._serve_slot, *each) for each in zip(self._slots, self._cancellations, strict=True)]
+        slots = [
+            partial(self._serve_slot, *each)
+            for each in zip(self._slots, self._cancellations, strict=True)
+        ]
         for loop in (self._serve_control, self._check_providers, *slots):
             threading.Thread(target=run_and_exit, args=[loop]).start()
         return self._read_status(Poll())
 
-    def _serve_slot(self, connection: socket.socket, cancellations: dict[int, Cancellation]) -> None:
+    def _serve_slot(
+        self, connection: socket.socket, cancellations: dict[int, Cancellation]
+    ) -> None:
         channel = Channel(connection, Job)
         inspector = Inspector()
         for number in itertools.count(1):
             with cancellations.setdefault(number, Cancellation()):
                 job = channel.receive()
                 if isinstance(job, Inspect):
-                    channel.send(replace(inspector.inspect(job), payload=NO_PAYLOAD))  # the node has it
+                    # The node has it.
+                    channel.send(replace(inspector.inspect(job), payload=NO_PAYLOAD))
                 else:
                     channel.send(self._computer.perform(job))
             del job
@@ -243,7 +278,9 @@ class _Worker:
         while True:
             message = self._control.receive()
             if isinstance(message, Interrupt):
-                self._cancellations[message.slot].setdefault(message.number, Cancellation()).cancel()
+                self._cancellations[message.slot].setdefault(
+                    message.number, Cancellation()
+                ).cancel()
             else:
                 has_dropped = self._has_dropped
                 self._control.send(self._read_status(message))
@@ -253,7 +290,9 @@ class _Worker:
                     return_free_memory()
 
     def _read_status(self, poll: Poll) -> WorkerStatus:
-        speeds = self._meter.report_speeds(time.perf_counter(), may_repeat=poll.may_repeat, is_needed=poll.is_needed)
+        speeds = self._meter.report_speeds(
+            time.perf_counter(), may_repeat=poll.may_repeat, is_needed=poll.is_needed
+        )
         engines = {}
         for key, engine in self._engines.copy().items():
             if self._meter.has_measured(engine):

@@ -1,4 +1,7 @@
-"""Reading of CSV files.  Each row keeps its file and line, so that errors can name the line and the column."""
+"""Reading of CSV files.
+
+Each row keeps its file and line, so that errors can name the line and the column.
+"""
 
 from __future__ import annotations
 
@@ -25,23 +28,31 @@ class CsvRow(msgspec.Struct, frozen=True):
     cells: dict[str, str]
 
     def __getitem__(self, column: str) -> str:
-        """The text of a cell.  Raises InvalidTable for a column that the file does not have."""
+        """The text of a cell. Raises InvalidTable for a column that the file does not have."""
         try:
             return self.cells[column]
         except KeyError:
-            raise InvalidTable(f"{self.place}: {describe_unknown_name('column', column, self.cells)}") from None
+            raise InvalidTable(
+                f"{self.place}: {describe_unknown_name('column', column, self.cells)}"
+            ) from None
 
     def fill(self, text: str) -> str:
-        """The text with cells in place of the columns in braces.  Whole numbers lose their decimals: `22.0` becomes `22`."""
+        """The text with cells in place of the columns in braces.
+
+        Whole numbers lose their decimals: `22.0` becomes `22`.
+        """
         return _COLUMN.sub(lambda found: _strip_decimals(self[found[1]]), text)
 
     def number(self, column: str, *, most: float = math.inf) -> float:
-        """A cell as a number.  Raises InvalidTable unless it is in 0..`most`."""
+        """A cell as a number. Raises InvalidTable unless it is in 0..`most`."""
         return to_number(self[column], self.place, column, most=most)
 
 
 def to_number(text: str, place: str, column: str, *, most: float = math.inf) -> float:
-    """A text as a number.  Raises InvalidTable with the place and the column unless it is finite and in 0..`most`."""
+    """A text as a number.
+
+    Raises InvalidTable with the place and the column unless it is finite and in 0..`most`.
+    """
     try:
         value = float(text)
     except ValueError:
@@ -53,27 +64,54 @@ def to_number(text: str, place: str, column: str, *, most: float = math.inf) -> 
 
 
 def read_rows(path: Path, where: Mapping[str, str]) -> list[CsvRow]:
-    """The rows of a CSV file, possibly compressed with gzip, whose cells have the values of `where`.
+    """The rows of a CSV file, possibly compressed with gzip, whose cells have the values of
+    `where`.
 
-    Raises InvalidTable if the file cannot be read, a row has too few or too many cells, or no row is left.
+    Raises InvalidTable if the file cannot be read, a row has too few or too many cells, or no row
+    is left.
     """
     try:
-        with gzip.open(path, "rt", encoding="utf-8-sig") if path.suffix == ".gz" else path.open(encoding="utf-8-sig") as file:
+        with (
+            gzip.open(path, "rt", encoding="utf-8-sig")
+            if path.suffix == ".gz"
+            else path.open(encoding="utf-8-sig") as file
+        ):
             reader = csv.reader(file, skipinitialspace=True)
             header = [name.strip() for name in next(reader, [])]
-            lines = [(reader.line_num, [cell.strip() for cell in line]) for line in reader if any(map(str.strip, line))]
+            lines = [
+                (reader.line_num, [cell.strip() for cell in line])
+                for line in reader
+                if any(map(str.strip, line))
+            ]
     except (OSError, EOFError, zlib.error) as exc:
-        raise InvalidTable(f"cannot read the table {path}: {getattr(exc, 'strerror', None) or exc}") from exc
+        raise InvalidTable(
+            f"cannot read the table {path}: {getattr(exc, 'strerror', None) or exc}"
+        ) from exc
     except (ValueError, csv.Error) as exc:
         raise InvalidTable(f"{path} is not a CSV file: {exc}") from exc
+
     for line, cells in lines:
         if len(cells) != len(header):
-            raise InvalidTable(f"{path}, line {line}: expected {len(header)} cells, one for each column, got {len(cells)}")
-    rows = [CsvRow(f"{path}, line {line}", dict(zip(header, cells, strict=True))) for line, cells in lines]
-    found = [row for row in rows if all(_is_same(row[column], value) for column, value in where.items())]
+            raise InvalidTable(
+                f"{path}, line {line}: expected {len(header)} cells, one for each column, got"
+                f" {len(cells)}"
+            )
+
+    rows = [
+        CsvRow(f"{path}, line {line}", dict(zip(header, cells, strict=True)))
+        for line, cells in lines
+    ]
+    found = [
+        row for row in rows if all(_is_same(row[column], value) for column, value in where.items())
+    ]
     if not found:
         raise InvalidTable(
-            f"{path} has no rows" + (f" with {', '.join(f'{key} = {value!r}' for key, value in where.items())}" if where else "")
+            f"{path} has no rows"
+            + (
+                f" with {', '.join(f'{key} = {value!r}' for key, value in where.items())}"
+                if where
+                else ""
+            )
         )
     return found
 

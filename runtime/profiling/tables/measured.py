@@ -1,8 +1,8 @@
 """Measurements of blocks, into which tables of every form are read.
 
-A table is a CSV file with a network's measured times and sizes.  Its form is its set of columns (own_form.py, published.py).
-A block is the smallest part of the network that the table names.  Cut k lies after block k, and cut 0 is the input.
-assemble.py makes a profile from these measurements.
+A table is a CSV file with a network's measured times and sizes. Its form is its set of columns
+(own_form.py, published.py). A block is the smallest part of the network that the table names. Cut k
+lies after block k, and cut 0 is the input. assemble.py makes a profile from these measurements.
 """
 
 from __future__ import annotations
@@ -20,15 +20,21 @@ class ExitShares(msgspec.Struct, frozen=True):
     accuracy: float
     """Share of all inputs that this exit answers correctly."""
     leaves: float = 0.0
-    """With early exits: share of all inputs that leave here.  The last exit answers all others."""
+    """With early exits: share of all inputs that leave here. The last exit answers all others."""
     leaving_accuracy: float | None = None
-    """Share of correct predictions among the inputs that leave here.  Default: `accuracy`."""
+    """Share of correct predictions among the inputs that leave here. Default: `accuracy`."""
     staying_accuracy: float | None = None
-    """This exit's accuracy on the inputs that continue to later exits.  Default: its accuracy on all inputs that do not leave here."""
+    """This exit's accuracy on the inputs that continue to later exits.
+
+    Default: its accuracy on all inputs that do not leave here.
+    """
 
 
 class BlockMeasurement(msgspec.Struct, frozen=True, kw_only=True):
-    """A measurement of the blocks after cut `start` up to cut `stop`.  None: the row does not have it."""
+    """A measurement of the blocks after cut `start` up to cut `stop`.
+
+    None: the row does not have it.
+    """
 
     tier: Tier | None
     """None if it belongs to no tier, like the size of the input."""

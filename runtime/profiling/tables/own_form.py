@@ -1,4 +1,5 @@
-"""Read a CSV table with the measured times and sizes of a model's blocks, which are consecutive parts of its network.
+"""Read a CSV table with the measured times and sizes of a model's blocks, which are consecutive
+parts of its network.
 
 The table has the following columns, or a TableConfig maps its own columns to them.
 
@@ -7,8 +8,9 @@ The table has the following columns, or a TableConfig maps its own columns to th
     accuracy,leaves,leaving_accuracy      optional: a block with an accuracy has an exit
     model                                 optional, for a table of several models
 
-A row is one block on one tier.  `block` 0 is the input, which has only `bytes`.  `2-5` are the blocks after cut 2 up to cut 5, measured
-in one go.  A measurement has the cuts around its blocks as `start` and `stop`, and both are 0 for the input.
+A row is one block on one tier. `block` 0 is the input, which has only `bytes`. `2-5` are the blocks
+after cut 2 up to cut 5, measured in one go. A measurement has the cuts around its blocks as `start`
+and `stop`, and both are 0 for the input.
 """
 
 from __future__ import annotations
@@ -29,18 +31,31 @@ _BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
 
 
 def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
-    """The measurements of a table.  Raises InvalidTable with the line and the column of a wrong cell."""
-    # Documented column -> the template that a row fills, such as `{seconds}`. The configuration's templates take precedence.
+    """The measurements of a table.
+
+    Raises InvalidTable with the line and the column of a wrong cell.
+    """
+    # Documented column -> the template that a row fills, such as `{seconds}`. The configuration's
+    # templates take precedence.
     templates = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
     if unknown := sorted({*templates, *config.scale} - set(COLUMNS)):
-        raise InvalidTable(f"{config.file}: columns and scale can have {', '.join(COLUMNS)}, got {unknown[0]!r}")
+        raise InvalidTable(
+            f"{config.file}: columns and scale can have {', '.join(COLUMNS)}, got {unknown[0]!r}"
+        )
     if missing := [name for name in REQUIRED if name not in templates]:
         raise InvalidTable(
-            f"{config.file} is in no known form: the documented one needs the columns {', '.join(REQUIRED)}, and {', '.join(missing)}"
-            f" {'is' if len(missing) == 1 else 'are'} missing; the file has {', '.join(rows[0].cells)}"
+            f"{config.file} is in no known form: the documented one needs the columns"
+            f" {', '.join(REQUIRED)}, and {', '.join(missing)}"
+            f" {'is' if len(missing) == 1 else 'are'} missing; the file has"
+            f" {', '.join(rows[0].cells)}"
         )
+
     chosen = select_model_rows(rows, templates.get("model", ""), config)
-    used = [(row, found) for row in chosen if (found := _read_measurement(row, templates, config)) is not None]
+    used = [
+        (row, found)
+        for row in chosen
+        if (found := _read_measurement(row, templates, config)) is not None
+    ]
     _check_machines(used)
     measured = [found for _, found in used]
     return [*measured, *([make_input_row(config.input_bytes)] if config.input_bytes else [])]
@@ -52,7 +67,10 @@ def make_input_row(num_bytes: float) -> BlockMeasurement:
 
 
 def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
-    """The rows of one model; `column` is a text like `{model}`.  Raises InvalidTable unless it is clear which model is meant."""
+    """The rows of one model; `column` is a text like `{model}`.
+
+    Raises InvalidTable unless it is clear which model is meant.
+    """
     if not column:
         return rows
     names = dict.fromkeys(row.fill(column) for row in rows)
@@ -60,12 +78,18 @@ def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> l
         return rows
     if config.model not in names:
         problem = f"no model {config.model!r}" if config.model else "several models"
-        raise InvalidTable(f"{config.file} has {problem}; choose one with --model, or `model` in a replay: {', '.join(names)}")
+        raise InvalidTable(
+            f"{config.file} has {problem}; choose one with --model, or `model` in a replay:"
+            f" {', '.join(names)}"
+        )
     return [row for row in rows if row.fill(column) == config.model]
 
 
 def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
-    """The tier of a machine; None if the machine is not among `config.tiers`.  Raises InvalidTable for an unknown tier."""
+    """The tier of a machine; None if the machine is not among `config.tiers`.
+
+    Raises InvalidTable for an unknown tier.
+    """
     for tier in TIERS:
         # Without `config.tiers`, the table itself names the tiers.
         if name == config.tiers.get(tier, "" if config.tiers else tier):
@@ -79,33 +103,47 @@ def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
 
 
 def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
-    """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose times would be averaged."""
+    """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose
+    times would be averaged.
+    """
     first: dict[tuple[Tier | None, str], str] = {}
     for row, found in used:
         machine = row.cells.get("machine", "")
-        if found.stop and (other := first.setdefault((found.tier, found.variant), machine)) != machine:
+        if (
+            found.stop
+            and (other := first.setdefault((found.tier, found.variant), machine)) != machine
+        ):
             raise InvalidTable(
                 f"{row.place}: expected one machine as the {found.tier}, got {other!r} and {machine!r}; remove the rows of one, or choose"
                 f' among them in a description of the table: tiers = {{ {found.tier} = "{other}", ... }}'
             )
 
 
-def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
+def _read_measurement(
+    row: CsvRow, templates: dict[str, str], config: TableConfig
+) -> BlockMeasurement | None:
     """The measurement in a row; None if it is of a machine that is not used.
 
-    `templates`: column -> a template like `{latency_s}`, which the row's cells fill.
-    The column `block` has the number of one block, or the two cuts around several blocks that were measured together.
+    `templates`: column -> a template like `{latency_s}`, which the row's cells fill. The column
+    `block` has the number of one block, or the two cuts around several blocks that were measured
+    together.
     """
     filled = {name: row.fill(text) for name, text in templates.items()}
-    block = _BLOCK.fullmatch(filled["block"])  # group 1 is the first number, and group 2 the one after a dash
+    # Group 1 is the first number, and group 2 the one after a dash.
+    block = _BLOCK.fullmatch(filled["block"])
     if block is None or (block[2] and int(block[1]) >= int(block[2])):
-        raise InvalidTable(f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got {filled['block']!r}")
+        raise InvalidTable(
+            f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got"
+            f" {filled['block']!r}"
+        )
     if block[2]:
         start = int(block[1])
         stop = int(block[2])
     else:
-        stop = int(block[1]) + 1 - config.first_block  # a table may number its first block 0 in place of 1
+        # A table may number its first block 0 in place of 1.
+        stop = int(block[1]) + 1 - config.first_block
         start = max(0, stop - 1)
+
     is_input = stop == 0
     if is_input and not filled["tier"]:
         tier = None
@@ -113,13 +151,20 @@ def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfi
         tier = find_tier(filled["tier"], config, row.place)
     if tier is None and not is_input:
         return None
+
     numbers = {}
     for name, text in filled.items():
         if name in ("seconds", "bytes", "joules", *SHARES) and text:
             scale = config.scale.get(name, 1.0)
-            numbers[name] = scale * to_number(text, row.place, name, most=1 / scale if name in SHARES else math.inf)
+            numbers[name] = scale * to_number(
+                text, row.place, name, most=1 / scale if name in SHARES else math.inf
+            )
+
     if "seconds" not in numbers and not is_input:
-        raise InvalidTable(f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time")
+        raise InvalidTable(
+            f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time"
+        )
+
     return BlockMeasurement(
         tier=tier,
         start=start,
@@ -129,5 +174,7 @@ def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfi
         seconds=numbers.get("seconds"),
         num_bytes=numbers.get("bytes"),
         joules=numbers.get("joules"),
-        exit=ExitShares(**{name: numbers[name] for name in SHARES if name in numbers}) if "accuracy" in numbers else None,
+        exit=ExitShares(**{name: numbers[name] for name in SHARES if name in numbers})
+        if "accuracy" in numbers
+        else None,
     )

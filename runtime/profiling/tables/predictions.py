@@ -1,7 +1,9 @@
-"""Synthetic right and wrong predictions for single inputs, consistent with the accuracies and exit rates in a table.
+"""Synthetic right and wrong predictions for single inputs, consistent with the accuracies and exit
+rates in a table.
 
-A table has only shares, but a profile needs to know for each input which exits answer it correctly, and at which exit it leaves.
-So this module invents NUM_INPUTS inputs with those shares.  An input leaves at an early exit if that exit is confident enough.
+A table has only shares, but a profile needs to know for each input which exits answer it correctly,
+and at which exit it leaves. So this module invents NUM_INPUTS inputs with those shares. An input
+leaves at an early exit if that exit is confident enough.
 """
 
 from __future__ import annotations
@@ -18,26 +20,35 @@ NUM_INPUTS = 5000
 
 
 def make_predictions(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
-    """(for each exit a character per input: 1 right, 0 wrong; a digit per input: the exit at which it leaves).
+    """(for each exit a character per input: 1 right, 0 wrong; a digit per input: the exit at which
+    it leaves).
 
-    Inputs are ordered by the exit at which they leave.  At each exit, three groups have their own share of correct predictions: the inputs that
-    leave there, later, and earlier.  Within a group, the choice of correct predictions is arbitrary.
+    Inputs are ordered by the exit at which they leave. At each exit, three groups have their own
+    share of correct predictions: the inputs that leave there, later, and earlier. Within a group,
+    the choice of correct predictions is arbitrary.
     """
-    ends = np.rint(np.minimum(np.cumsum([each.leaves for each in exits[:-1]]), 1.0) * NUM_INPUTS).astype(int)
+    ends = np.rint(
+        np.minimum(np.cumsum([each.leaves for each in exits[:-1]]), 1.0) * NUM_INPUTS
+    ).astype(int)
     bounds = [0, *ends.tolist(), NUM_INPUTS]
     correct = np.zeros((len(exits), NUM_INPUTS), dtype=bool)
     for row, each, start, stop in zip(correct, exits, bounds[:-1], bounds[1:], strict=True):
         total = each.accuracy * NUM_INPUTS
         leaving = stop - start
         staying = NUM_INPUTS - stop
-        leaving_right = leaving * (each.accuracy if each.leaving_accuracy is None else each.leaving_accuracy)
+        leaving_right = leaving * (
+            each.accuracy if each.leaving_accuracy is None else each.leaving_accuracy
+        )
         others_accuracy = (total - leaving_right) / max(1, NUM_INPUTS - leaving)
-        staying_right = staying * (others_accuracy if each.staying_accuracy is None else each.staying_accuracy)
+        staying_right = staying * (
+            others_accuracy if each.staying_accuracy is None else each.staying_accuracy
+        )
         for first, last, right in (
             (start, stop, leaving_right),
             (stop, NUM_INPUTS, staying_right),
             (0, start, total - leaving_right - staying_right),
         ):
             row[first : first + min(last - first, max(0, round(right)))] = True
+
     taken = np.repeat(np.arange(len(exits)), np.diff(bounds))
     return write_bits(correct), "".join(map(str, taken.tolist()))

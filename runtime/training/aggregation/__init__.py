@@ -18,14 +18,22 @@ from drlctl.runtime.training.aggregation.rules import (
     trimmed_mean,
     weighted_mean,
 )
-from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum, ServerOptimiser, ServerState
+from drlctl.runtime.training.aggregation.server_optimiser import (
+    Adam,
+    Momentum,
+    ServerOptimiser,
+    ServerState,
+)
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 
 
 class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
-    """An aggregation rule, followed by a server optimiser. Stateless: callers pass the state in and get the next one back.
+    """An aggregation rule, followed by a server optimiser.
 
-    Both apply to values with gradients. Running statistics become the clients' mean, or their median in a robust aggregator.
+    Stateless: callers pass the state in and get the next one back.
+
+    Both apply to values with gradients. Running statistics become the clients' mean, or their
+    median in a robust aggregator.
     """
 
     rule: AggregationRule
@@ -38,13 +46,19 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         return self.optimiser.start(num_parameters)
 
     def aggregate(
-        self, weights: Vector, updates: Sequence[Update], state: ServerState, num_trained: int | None = None
+        self,
+        weights: Vector,
+        updates: Sequence[Update],
+        state: ServerState,
+        num_trained: int | None = None,
     ) -> tuple[Vector, ServerState]:
-        """New global weights, float32 [P], and the next state, from the accepted updates of one round.
+        """New global weights, float32 [P], and the next state, from the accepted updates of one
+        round.
 
         Values after the first `num_trained` are running statistics; by default there are none.
-        Raises InvalidInput for too few updates, and InvalidTensor for updates that differ in shape or are not finite, or if the new weights
-        exceed float32's range. Then keep the old weights and the old state.
+        Raises InvalidInput for too few updates, and InvalidTensor for updates that differ in shape
+        or are not finite, or if the new weights exceed float32's range. Then keep the old weights
+        and the old state.
         """
         num_trained = weights.size if num_trained is None else num_trained
         with np.errstate(over="ignore"):
@@ -52,9 +66,13 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
             new_weights, next_state = self.optimiser.apply(weights, combined, state)
             # Running statistics bypass the optimiser.
             new_weights[num_trained:] = weights[num_trained:] + combined[num_trained:]
+
         defect = find_defect(new_weights, weights.size)
         if defect is not None:
-            raise InvalidTensor(f"new weights are {defect} after {len(updates)} updates; keep the weights and state before this round")
+            raise InvalidTensor(
+                f"new weights are {defect} after {len(updates)} updates; keep the weights and state"
+                " before this round"
+            )
         return new_weights, next_state
 
     def _combine(self, updates: Sequence[Update], num_trained: int) -> Vector:

@@ -17,7 +17,10 @@ from drlctl.runtime.training.aggregation.update import Update, compute_shares
 
 
 def measure_drift(updates: Sequence[Update]) -> float | None:
-    """Client drift in 0..1. None for fewer than two updates, if all are zero, or if a value is not finite."""
+    """Client drift in 0..1.
+
+    None for fewer than two updates, if all are zero, or if a value is not finite.
+    """
     if len(updates) < 2:
         return None
     shares = compute_shares(updates)

@@ -1,9 +1,12 @@
-"""Over-the-air aggregation, MODELLED: clients send their updates at the same time as analog signals, which add up at the receiver.
+"""Over-the-air aggregation, MODELLED: clients send their updates at the same time as analog
+signals, which add up at the receiver.
 
-Each client's channel fades anew in every round (Rayleigh) and is known to the client, which compensates it. Clients in a deep fade stay
-silent. The others use one common scale, chosen so that none exceeds its power; the receiver adds white noise. Numbers of examples and
-running statistics are sent without errors. Sources: Amiri and Gündüz, "Federated Learning over Wireless Fading Channels", IEEE TWC 2020
-(channel inversion above a threshold); Yang et al., "Federated Learning via Over-the-Air Computation", IEEE TWC 2020 (common scale).
+Each client's channel fades anew in every round (Rayleigh) and is known to the client, which
+compensates it. Clients in a deep fade stay silent. The others use one common scale, chosen so that
+none exceeds its power; the receiver adds white noise. Numbers of examples and running statistics
+are sent without errors. Sources: Amiri and Gündüz, "Federated Learning over Wireless Fading
+Channels", IEEE TWC 2020 (channel inversion above a threshold); Yang et al., "Federated Learning via
+Over-the-Air Computation", IEEE TWC 2020 (common scale).
 """
 
 from __future__ import annotations
@@ -24,13 +27,20 @@ BITS = 32
 
 
 def fade(num_clients: int, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
-    """(power gain [K] with mean 1, whether the client sends [K]). At least the strongest one sends."""
+    """(power gain [K] with mean 1, whether the client sends [K]).
+
+    At least the strongest one sends.
+    """
     gains = rng.exponential(size=num_clients)
     return gains, gains >= min(WEAKEST_GAIN, float(gains.max()))
 
 
-def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, num_trained: int) -> tuple[Update, AirCost]:
-    """The server's view of a round: the noisy mean of the updates that were sent, and the MODELLED durations."""
+def receive(
+    updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, num_trained: int
+) -> tuple[Update, AirCost]:
+    """The server's view of a round: the noisy mean of the updates that were sent, and the MODELLED
+    durations.
+    """
     gains, sends = fade(len(updates), rng)
     sent = [update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent]
     mean = weighted_mean(sent)
@@ -38,13 +48,21 @@ def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, 
     signals = stack(sent)[:, :num_trained] * (examples / examples.sum())[:, None]
     power = np.square(signals).mean(axis=1)
     noise_power = float((power / gains[sends]).max()) / compute_snr(spec)
-    mean[:num_trained] += rng.normal(scale=np.sqrt(noise_power), size=num_trained).astype(np.float32)
+    mean[:num_trained] += rng.normal(scale=np.sqrt(noise_power), size=num_trained).astype(
+        np.float32
+    )
     header = replace(sent[0].header, client="air", num_examples=int(examples.sum()))
     return Update(header=header, delta=mean), compute_upload_cost(spec, num_trained, gains, sends)
 
 
-def compute_upload_cost(spec: AirSpec, num_values: int, gains: np.ndarray, sends: np.ndarray) -> AirCost:
-    """The MODELLED durations. Over the air, a symbol carries two values of every client. Ordinary uploads take turns, at Shannon's rate."""
+def compute_upload_cost(
+    spec: AirSpec, num_values: int, gains: np.ndarray, sends: np.ndarray
+) -> AirCost:
+    """The MODELLED durations.
+
+    Over the air, a symbol carries two values of every client. Ordinary uploads take turns, at
+    Shannon's rate.
+    """
     bits_per_s = spec.bandwidth_hz * np.log2(1.0 + compute_snr(spec) * gains[sends])
     return AirCost(
         upload_s=num_values / (2.0 * spec.bandwidth_hz),

@@ -1,6 +1,7 @@
 """Server optimisers: apply the combined update of a round to the global weights.
 
-The combined update d takes the place of a negative gradient. Moments are float64 and exist only in `ServerState`.
+The combined update d takes the place of a negative gradient. Moments are float64 and exist only in
+`ServerState`.
 
     plain       w += d
     momentum    m = b1 m + d;  w += m                                    Source: Hsu et al., 2019, section 4.3 (FedAvgM)
@@ -23,7 +24,10 @@ SECOND_DECAY = 0.99
 ADAM_LEARNING_RATE = 0.01
 """lr of FedAdam."""
 ADAPTIVITY = 1e-3
-"""tau of FedAdam. A larger value makes steps less adaptive. The paper finds that 1e-3 works well across tasks."""
+"""tau of FedAdam.
+
+A larger value makes steps less adaptive. The paper finds that 1e-3 works well across tasks.
+"""
 
 _UNUSED = np.zeros(0)
 
@@ -51,15 +55,24 @@ def encode_state(state: ServerState) -> bytes:
 
 def _read_moment(raw: bytes, expected: np.ndarray) -> np.ndarray:
     if len(raw) != 8 * expected.size:
-        raise MalformedMessage(f"server state has a moment of {len(raw)} bytes, expected {8 * expected.size} for this optimiser and model")
+        raise MalformedMessage(
+            f"server state has a moment of {len(raw)} bytes, expected {8 * expected.size} for this"
+            " optimiser and model"
+        )
+
     values = np.frombuffer(raw, "<f8").astype(np.float64)
     if not np.isfinite(values).all():
-        raise MalformedMessage("server state has a moment that is not finite; restart from an earlier checkpoint")
+        raise MalformedMessage(
+            "server state has a moment that is not finite; restart from an earlier checkpoint"
+        )
     return values
 
 
 def decode_state(blob: bytes, like: ServerState) -> ServerState:
-    """Read the output of `encode_state`. `like` is the optimiser's `start(P)`. Raises MalformedMessage if the state does not fit it."""
+    """Read the output of `encode_state`.
+
+    `like` is the optimiser's `start(P)`. Raises MalformedMessage if the state does not fit it.
+    """
     try:
         checkpoint = msgspec.msgpack.decode(blob, type=_Checkpoint)
     except msgspec.MsgspecError as exc:
@@ -77,7 +90,9 @@ class ServerOptimiser:
         """The state before the first round of a model of P parameters."""
         return ServerState()
 
-    def apply(self, weights: Vector, combined: Vector, state: ServerState) -> tuple[Vector, ServerState]:
+    def apply(
+        self, weights: Vector, combined: Vector, state: ServerState
+    ) -> tuple[Vector, ServerState]:
         """New weights, float32 [P], and the state for the next round. The inputs are unchanged."""
         step, after = self._step(combined.astype(np.float64), state)
         return (weights.astype(np.float64) + step).astype(np.float32), after
@@ -103,9 +118,14 @@ class Adam(ServerOptimiser):
 
     def start(self, num_parameters: int) -> ServerState:
         """First moment 0, second moment tau^2 (Algorithm 2 requires v >= tau^2)."""
-        return ServerState(first_moment=np.zeros(num_parameters), second_moment=np.full(num_parameters, ADAPTIVITY**2))
+        return ServerState(
+            first_moment=np.zeros(num_parameters),
+            second_moment=np.full(num_parameters, ADAPTIVITY**2),
+        )
 
     def _step(self, combined: np.ndarray, state: ServerState) -> tuple[np.ndarray, ServerState]:
         first = MOMENTUM * state.first_moment + (1.0 - MOMENTUM) * combined
         second = SECOND_DECAY * state.second_moment + (1.0 - SECOND_DECAY) * np.square(combined)
-        return ADAM_LEARNING_RATE * first / (np.sqrt(second) + ADAPTIVITY), ServerState(first_moment=first, second_moment=second)
+        return ADAM_LEARNING_RATE * first / (np.sqrt(second) + ADAPTIVITY), ServerState(
+            first_moment=first, second_moment=second
+        )

@@ -18,7 +18,10 @@ Vector = np.ndarray
 FLOAT32 = np.dtype(np.float32)
 
 MAX_MEASURED = 1e15
-"""A petabyte, or thirty million years. Larger than any measurement of a round; sums of a thousand still fit into 64-bit integers."""
+"""A petabyte, or thirty million years.
+
+Larger than any measurement of a round; sums of a thousand still fit into 64-bit integers.
+"""
 MAX_LOSS = float(np.finfo(np.float32).max)
 
 Defect = Literal["wrong_shape", "wrong_dtype", "not_finite"]
@@ -26,16 +29,20 @@ Defect = Literal["wrong_shape", "wrong_dtype", "not_finite"]
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True):
-    """One client's contribution to one round: its local weights minus the global ones that it started from.
+    """One client's contribution to one round: its local weights minus the global ones that it
+    started from.
 
-    The array is not validated here, so that an invalid one can be refused with a reason (`find_defect`).
+    The array is not validated here, so that an invalid one can be refused with a reason
+    (`find_defect`).
     """
 
     header: UpdateHeader
     delta: Vector
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
     estimate: tuple[float, float, Vector] | None = None
-    """For adaptive tau: the client's rho and beta, and a sketch of its gradient at the global weights."""
+    """For adaptive tau: the client's rho and beta, and a sketch of its gradient at the global
+    weights.
+    """
 
 
 def compute_shares(updates: Sequence[Update]) -> np.ndarray:
@@ -45,11 +52,13 @@ def compute_shares(updates: Sequence[Update]) -> np.ndarray:
 
 
 def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
-    """Client -> the number of examples that counts as its weight, because a client may claim any number.
+    """Client -> the number of examples that counts as its weight, because a client may claim any
+    number.
 
     A claim is capped at `max_claim` times the lower median of the other claims; 0 sets no cap.
 
-    With K clients, the share of one is at most max_claim / (max_claim + K - 1) if the others have equal numbers.
+    With K clients, the share of one is at most max_claim / (max_claim + K - 1) if the others have
+    equal numbers.
     """
     if len(claims) < 2 or not max_claim:
         return dict(claims)
@@ -62,8 +71,13 @@ def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str,
     return credible
 
 
-def find_defect(delta: np.ndarray, num_parameters: int, dtype: np.dtype[Any] = FLOAT32) -> Defect | None:
-    """Reason why the array is not a vector [num_parameters] of finite values with this dtype; None if it is."""
+def find_defect(
+    delta: np.ndarray, num_parameters: int, dtype: np.dtype[Any] = FLOAT32
+) -> Defect | None:
+    """Reason why the array is not a vector [num_parameters] of finite values with this dtype.
+
+    The result is None if it is.
+    """
     if delta.shape != (num_parameters,):
         return "wrong_shape"
     if delta.dtype != dtype:
@@ -79,7 +93,9 @@ def _is_measured(value: float) -> bool:
 
 
 def has_sound_metrics(metrics: Mapping[str, float]) -> bool:
-    """Whether the metrics have a loss that is a finite float32, and only possible measurements besides."""
+    """Whether the metrics have a loss that is a finite float32, and only possible measurements
+    besides.
+    """
     others = (value for name, value in metrics.items() if name != "loss")
     return abs(metrics.get("loss", math.nan)) <= MAX_LOSS and all(map(_is_measured, others))
 
@@ -101,20 +117,33 @@ def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
 
 
 def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str, float]:
-    """The metrics of clients that worked in parallel: the mean loss, the longest times, and the total costs.
+    """The metrics of clients that worked in parallel: the mean loss, the longest times, and the
+    total costs.
 
     `has_traffic`: whether they report bytes that the server cannot count itself.
     """
     losses = [header.metrics["loss"] for header in headers]
-    pooled = {"loss": float(np.average(losses, weights=[float(header.num_examples) for header in headers]))}
+    pooled = {
+        "loss": float(
+            np.average(losses, weights=[float(header.num_examples) for header in headers])
+        )
+    }
     for name in ("compute_s", "transfer_s", "serving_s"):
         pooled[name] = max(header.metrics.get(name, 0.0) for header in headers)
-    for name in ("joules", "raw_bytes", "uplink_up_bytes", "uplink_down_bytes") if has_traffic else ("joules",):
+
+    for name in (
+        ("joules", "raw_bytes", "uplink_up_bytes", "uplink_down_bytes")
+        if has_traffic
+        else ("joules",)
+    ):
         pooled[name] = sum(header.metrics.get(name, 0.0) for header in headers)
     return pooled
 
 
 def chain_metrics(steps: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """The pooled metrics of consecutive steps as one: the last loss, the worst serving latency, and the sums of the others."""
-    sums = {name: min(sum(step[name] for step in steps), MAX_MEASURED) for name in steps[0]}  # so the node above accepts them
+    """The pooled metrics of consecutive steps as one: the last loss, the worst serving latency, and
+    the sums of the others.
+    """
+    # So the node above accepts them.
+    sums = {name: min(sum(step[name] for step in steps), MAX_MEASURED) for name in steps[0]}
     return sums | {"loss": steps[-1]["loss"], "serving_s": max(step["serving_s"] for step in steps)}

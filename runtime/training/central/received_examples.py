@@ -1,7 +1,8 @@
 """Examples uploaded by clients, at the server of a centralised job.
 
-A client sends its examples in chunks. Each chunk names the index of its `first` example, and the `total` that the client has.
-The examples are stored from the first on without a gap. With a folder, every chunk is a file, so a restarted server resumes the uploads.
+A client sends its examples in chunks. Each chunk names the index of its `first` example, and the
+`total` that the client has. The examples are stored from the first on without a gap. With a folder,
+every chunk is a file, so a restarted server resumes the uploads.
 """
 
 from __future__ import annotations
@@ -41,11 +42,15 @@ class ReceivedExamples:
         return Held(num=num, total=self._totals.get(client, 0))
 
     def count_all_held(self) -> dict[str, Held]:
-        """Client -> its number of received examples and its total, for every client that has sent examples."""
+        """Client -> its number of received examples and its total, for every client that has sent
+        examples.
+        """
         return {client: self.count_held(client) for client in self._chunks}
 
     def add(self, client: str, first: int, total: int, chunk: Examples) -> int:
-        """Store a chunk if it is the next one. Returns the number of new bytes, 0 for any other chunk.
+        """Store a chunk if it is the next one.
+
+        Returns the number of new bytes, 0 for any other chunk.
 
         If the client's total has changed, its data have changed, and its old examples are dropped.
         Raises InvalidTensor for another shape or dtype, OSError if the disk is full.
@@ -57,7 +62,10 @@ class ReceivedExamples:
             return 0
         if self._folder is not None:
             tensors = {"images": chunk.array, "labels": chunk.labels, "total": np.array(total)}
-            write_atomically(self._folder / _make_folder_name(client) / f"{first}{SUFFIX}", save(tensors))
+            write_atomically(
+                self._folder / _make_folder_name(client) / f"{first}{SUFFIX}", save(tensors)
+            )
+
         self._chunks.setdefault(client, []).append(chunk)
         self._totals[client] = total
         return chunk.array.nbytes + chunk.labels.nbytes
@@ -66,22 +74,32 @@ class ReceivedExamples:
         """All examples of these clients, in this order."""
         chunks = [chunk for client in clients for chunk in self._chunks[client]]
         return Examples(
-            images=np.concatenate([chunk.images for chunk in chunks]), labels=np.concatenate([chunk.labels for chunk in chunks])
+            images=np.concatenate([chunk.images for chunk in chunks]),
+            labels=np.concatenate([chunk.labels for chunk in chunks]),
         )
 
     def _check(self, chunk: Examples, first: int, total: int) -> None:
         images = chunk.images
         labels = chunk.labels
         like = self._like.images
-        if images.dtype != like.dtype or images.shape[1:] != like.shape[1:] or labels.dtype != np.int64:
+        if (
+            images.dtype != like.dtype
+            or images.shape[1:] != like.shape[1:]
+            or labels.dtype != np.int64
+        ):
             raise InvalidTensor(
                 f"expected examples {like.dtype}{list(like.shape[1:])} with int64 labels, "
                 f"got {images.dtype}{list(images.shape[1:])} with {labels.dtype}"
             )
         if labels.shape != images.shape[:1] or not labels.size or first + labels.size > total:
-            raise InvalidTensor(f"{images.shape[:1]} images and {labels.shape} labels from index {first} do not fit into {total} examples")
+            raise InvalidTensor(
+                f"{images.shape[:1]} images and {labels.shape} labels from index {first} do not fit"
+                f" into {total} examples"
+            )
         if not 0 <= labels.min() <= labels.max() < self._num_classes:
-            raise InvalidTensor(f"labels must be in 0..{self._num_classes - 1}, got {labels.min()}..{labels.max()}")
+            raise InvalidTensor(
+                f"labels must be in 0..{self._num_classes - 1}, got {labels.min()}..{labels.max()}"
+            )
         if images.dtype.kind == "f" and not np.isfinite(images).all():
             raise InvalidTensor("examples have infinities or NaN")
 
@@ -93,7 +111,10 @@ class ReceivedExamples:
                 path.unlink(missing_ok=True)
 
     def _read(self, path: Path) -> None:
-        """Load the chunks up to the first missing or unreadable one. The client sends the rest again."""
+        """Load the chunks up to the first missing or unreadable one.
+
+        The client sends the rest again.
+        """
         client = unquote(path.name)
         while (file := path / f"{self.count_held(client).num}{SUFFIX}").is_file():
             try:
@@ -108,7 +129,9 @@ class ReceivedExamples:
 
 
 def _make_folder_name(client: str) -> str:
-    """The client's name as a folder name, without slashes or a leading dot, so that it cannot point outside the job's folder."""
+    """The client's name as a folder name, without slashes or a leading dot, so that it cannot point
+    outside the job's folder.
+    """
     name = quote(client, safe="")
     if name.startswith("."):
         return f"%2E{name[1:]}"

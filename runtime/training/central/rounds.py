@@ -1,6 +1,8 @@
-"""Centralised training: the server fetches the clients' examples in chunks, and trains on all of them.
+"""Centralised training: the server fetches the clients' examples in chunks, and trains on all of
+them.
 
-Clients that finish their upload late are included from the next round on. The first record includes the upload.
+Clients that finish their upload late are included from the next round on. The first record includes
+the upload.
 """
 
 from __future__ import annotations
@@ -43,37 +45,52 @@ class CentralServer(JobLoop):
         """Measurements since `_since_s`, the time of the last record or of the start."""
         self._since_s = node.now_s
         self._begin_by_s = math.inf
-        """Limit of the join deadline once a quorum has uploaded, so that no client can postpone training for ever."""
+        """Limit of the join deadline once a quorum has uploaded, so that no client can postpone
+        training for ever.
+        """
         for name in node.clients:
             node.spawn(self._follow_client(name))
 
     @property
     def joined(self) -> tuple[str, ...]:
         """The clients whose upload is complete."""
-        return tuple(name for name in self.node.clients if self._held[name].num == self._held[name].total > 0)
+        return tuple(
+            name for name in self.node.clients if self._held[name].num == self._held[name].total > 0
+        )
 
     async def run_round(self, order: Round) -> RoundResult:
         """Take tau steps on the examples that are here."""
         if not (clients := self.joined):
             raise RoundFailed("all clients have restarted with other examples; start the job again")
-        done = await self.node.compute(CentralSteps(tau=order.tau, weights=self.weights, clients=clients))
-        metrics = self._metrics | {"loss": done.loss, "compute_s": done.compute_s, "lasted_s": self.node.now_s - self._since_s}
+        done = await self.node.compute(
+            CentralSteps(tau=order.tau, weights=self.weights, clients=clients)
+        )
+        metrics = self._metrics | {
+            "loss": done.loss,
+            "compute_s": done.compute_s,
+            "lasted_s": self.node.now_s - self._since_s,
+        }
         self._metrics.clear()
         self._since_s = self.node.now_s
         return done.weights, self.make_record(clients, self.node.clients, metrics)
 
     async def _follow_client(self, name: str) -> None:
-        """Fetch the examples that are missing, and all of them anew if the client restarts with another number."""
+        """Fetch the examples that are missing, and all of them anew if the client restarts with
+        another number.
+        """
         node = self.node
         await wait_until(lambda: name in node.members)
         member = node.members[name]
-        while await wait_until(lambda: not self._held[name].num == self._held[name].total == member.joined.num_examples):
+        while await wait_until(
+            lambda: not self._held[name].num == self._held[name].total == member.joined.num_examples
+        ):
             if self._held[name].total != member.joined.num_examples:
                 self._held[name] = Held(num=0, total=member.joined.num_examples)
             try:
                 await self._fetch_chunk(name, self._held[name])
                 if name in self.joined:
-                    await self._fetch_chunk(name, self._held[name])  # it is empty, and reports the energy of the last one
+                    # It is empty, and reports the energy of the last one.
+                    await self._fetch_chunk(name, self._held[name])
             except RoundFailed as exc:
                 node.refused["unusable_examples"] += 1
                 self.message = f"examples of {name} were refused: {exc}"
@@ -81,15 +98,22 @@ class CentralServer(JobLoop):
 
     async def _fetch_chunk(self, name: str, held: Held) -> None:
         node = self.node
-        reply, payload = await node.call(name, lambda: Parcel(Wanted(first=held.num)), Upload, retry_s=self.job.step_deadline_s)
+        reply, payload = await node.call(
+            name, lambda: Parcel(Wanted(first=held.num)), Upload, retry_s=self.job.step_deadline_s
+        )
         self._metrics["joules"] += min(reply.joules, MAX_MEASURED)
         if held.num == held.total:
             return
-        stored = await node.compute(StoreExamples(client=name, first=held.num, total=held.total, payload=payload))
+
+        stored = await node.compute(
+            StoreExamples(client=name, first=held.num, total=held.total, payload=payload)
+        )
         self._held[name] = stored.held
         self._metrics["raw_bytes"] += stored.new_bytes
         if self.phase == "joining":  # the deadline moves on while uploads make progress
             self._metrics["transfer_s"] = node.now_s - self._since_s
             if len(self.joined) >= self.quorum:
                 self._begin_by_s = min(self._begin_by_s, node.now_s + self.job.join_deadline_s)
-            self.join_by_s = min(self._begin_by_s, max(self.join_by_s, node.now_s + self.job.round_deadline_s))
+            self.join_by_s = min(
+                self._begin_by_s, max(self.join_by_s, node.now_s + self.job.round_deadline_s)
+            )

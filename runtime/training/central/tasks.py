@@ -1,4 +1,6 @@
-"""Tasks of centralised training: pack a client's examples, store them at the server, train on all of them."""
+"""Tasks of centralised training: pack a client's examples, store them at the server, train on all
+of them.
+"""
 
 from __future__ import annotations
 

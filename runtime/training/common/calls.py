@@ -1,10 +1,13 @@
-"""The remote call of training jobs. This is the only code that handles lost, repeated and late messages.
+"""The remote call of training jobs.
+
+This is the only code that handles lost, repeated and late messages.
 
     client ──Join──► server                      a heartbeat: the client is there, and is busy or idle
     server ──Call──► client ──Reply──► server    at most one call per client at a time
 
-A call is sent again, with exponential backoff, when its client turns out to be idle. So a client that trains or is gone gets no copies.
-The client runs each call once: it answers a copy with the stored reply, and ignores older calls. A newer call cancels the running one.
+A call is sent again, with exponential backoff, when its client turns out to be idle. So a client
+that trains or is gone gets no copies. The client runs each call once: it answers a copy with the
+stored reply, and ignores older calls. A newer call cancels the running one.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 
 HEARTBEAT_S = 1.0
 FIRST_HEARTBEAT_S = 0.2
-"""Interval before the first call of a job on the clients' own data, whose server starts after its clients."""
+"""Interval before the first call of a job on the clients' own data, whose server starts after its
+clients.
+"""
 RETRY_S = 2.0
 """Minimum time before a call is sent again, because it may still be in transit."""
 MAX_RETRY_S = 60.0
@@ -39,7 +44,10 @@ ABSENT_S = 20.0
 """A client that has been silent for this long counts as absent."""
 MAX_REASON_CHARS = 500
 MAX_REMEMBERED = 64
-"""Calls per client whose ids are kept. A copy of an earlier one is still recognised, unless its caller has restarted since."""
+"""Calls per client whose ids are kept.
+
+A copy of an earlier one is still recognised, unless its caller has restarted since.
+"""
 SILENT = "it has sent no update in time"
 """The error of a call that times out."""
 STALLED = "it hangs, or is far slower than usual"
@@ -82,9 +90,18 @@ class JoinedClient:
 
 
 class JobNode(Coroutines):
-    """A node as the coroutines of a job see it: they `call` clients, `compute` in the training thread, and register `handlers`."""
+    """A node as the coroutines of a job see it: they `call` clients, `compute` in the training
+    thread, and register `handlers`.
+    """
 
-    def __init__(self, start: FitStart, prepared: Prepared, ports: Ports, numbers: Iterator[int], now_s: float) -> None:
+    def __init__(
+        self,
+        start: FitStart,
+        prepared: Prepared,
+        ports: Ports,
+        numbers: Iterator[int],
+        now_s: float,
+    ) -> None:
         """`numbers` identify tasks and calls, and never repeat on this node."""
         super().__init__(now_s)
         self.job = start.job
@@ -103,12 +120,18 @@ class JobNode(Coroutines):
         """Number of each awaited task -> its result, once the training thread has it."""
         self.up_bytes = Counter[str]()
         self.down_bytes = Counter[str]()
-        """Bytes of calls by client. Whoever reports them resets them, like `up_bytes` and `refused`."""
+        """Bytes of calls by client.
+
+        Whoever reports them resets them, like `up_bytes` and `refused`.
+        """
         self.refused = Counter[str]()
         self.base_digest = prepared.base_digest
         """Digest of the frozen weights that this node has."""
         self.sent_round = -1
-        """Round of the last update, or -1 if it did not leave this node. Error feedback keeps its state only after one that left."""
+        """Round of the last update, or -1 if it did not leave this node.
+
+        Error feedback keeps its state only after one that left.
+        """
         self.progress = 0
         """Rises with each minibatch and each part of a transfer. Heartbeats carry it."""
         self._numbers = numbers
@@ -118,7 +141,9 @@ class JobNode(Coroutines):
         self._replies: dict[str, tuple[Reply, Payload]] = {}
 
     def receive(self, event: Received) -> None:
-        """Handle a message of the job. runtime/core/permissions.py has checked its `client` against the sender's key."""
+        """Handle a message of the job. runtime/core/permissions.py has checked its `client` against
+        the sender's key.
+        """
         match event.source, event.message:
             case "down", Join(client=name) as join if name in self.clients and join.num_examples:
                 self._on_heartbeat(join, event.peer)
@@ -153,7 +178,10 @@ class JobNode(Coroutines):
             self.progress += 1
 
     async def compute(self, task: Computation[T]) -> T:
-        """Run a task in the training thread. Raises RoundFailed with its error. Cancelling the caller stops its local steps."""
+        """Run a task in the training thread.
+
+        Raises RoundFailed with its error. Cancelling the caller stops its local steps.
+        """
         number = next(self._numbers)
         self.results[number] = None
         self.ports.out.append(replace(task, number=number))
@@ -162,6 +190,7 @@ class JobNode(Coroutines):
         finally:
             if (result := self.results.pop(number)) is None:
                 self.ports.out.append(CancelTask(number=number))
+
         if result and result.error:
             raise RoundFailed(result.error)
         return cast(T, result)
@@ -169,12 +198,19 @@ class JobNode(Coroutines):
     # ------------------------------------------------------------ the caller
 
     async def call(
-        self, name: str, compose: Callable[[], Parcel], expected: type[T], until_s: float = math.inf, retry_s: float = 0.0
+        self,
+        name: str,
+        compose: Callable[[], Parcel],
+        expected: type[T],
+        until_s: float = math.inf,
+        retry_s: float = 0.0,
     ) -> tuple[T, Payload]:
-        """Call a client, and return its reply. Raises RoundFailed with the client's error, or with SILENT at the deadline.
+        """Call a client, and return its reply.
 
-        `compose` makes each copy of the call, because a client that has restarted may need other tensors.
-        `retry_s` replaces the backoff by a fixed interval.
+        Raises RoundFailed with the client's error, or with SILENT at the deadline.
+
+        `compose` makes each copy of the call, because a client that has restarted may need other
+        tensors. `retry_s` replaces the backoff by a fixed interval.
         """
         if not await wait_until(lambda: self._can_call(name), until_s):
             raise RoundFailed(SILENT)
@@ -185,15 +221,24 @@ class JobNode(Coroutines):
         timer.send(self.now_s)
         if payload.frames:
             member.reply_times.begin(call_id, self.now_s)
+
         try:
             while member.reply is None:
                 sent_at_s = self.now_s
                 if sent_at_s >= until_s:
                     raise RoundFailed(SILENT)
-                call = Call(job=self.job.name, client=name, id=call_id, within_s=until_s - sent_at_s, body=body)
+                call = Call(
+                    job=self.job.name,
+                    client=name,
+                    id=call_id,
+                    within_s=until_s - sent_at_s,
+                    body=body,
+                )
                 self.down_bytes[name] += self.ports.down(member.peer, call, payload)
                 timer.wait_s = retry_s or min(timer.wait_s, MAX_RETRY_S)
-                await wait_until(lambda: member.reply or member.idle_at_s >= timer.due_at_s, until_s)
+                await wait_until(
+                    lambda: member.reply or member.idle_at_s >= timer.due_at_s, until_s
+                )
                 if member.idle_at_s >= timer.due_at_s:
                     timer.send_again(self.now_s)
                     body, payload = compose()
@@ -204,16 +249,26 @@ class JobNode(Coroutines):
                 member.reply_times.is_overdue = True
             else:
                 member.reply_times.forget_call()
+
         timer.record_response(self.now_s, reply.dwell_s)
         member.transfer_s = max(0.0, self.now_s - sent_at_s - reply.dwell_s)
         if not isinstance(reply.body, expected):
-            raise RoundFailed(reply.error[:MAX_REASON_CHARS] or f"expected {expected.__name__}, got {type(reply.body).__name__}")
+            raise RoundFailed(
+                reply.error[:MAX_REASON_CHARS]
+                or f"expected {expected.__name__}, got {type(reply.body).__name__}"
+            )
         return reply.body, payload
 
     async def gather(
-        self, calls: Mapping[str, Awaitable[None]], errors: dict[str, str], is_enough: Callable[[set[str]], bool] = lambda _: False
+        self,
+        calls: Mapping[str, Awaitable[None]],
+        errors: dict[str, str],
+        is_enough: Callable[[set[str]], bool] = lambda _: False,
     ) -> None:
-        """Run a coroutine for each client at once, and note their `errors`. Cancel the pending ones when `is_enough(pending)`."""
+        """Run a coroutine for each client at once, and note their `errors`.
+
+        Cancel the pending ones when `is_enough(pending)`.
+        """
         pending = set(calls)
 
         async def run(name: str) -> None:
@@ -275,7 +330,9 @@ class JobNode(Coroutines):
                 progress=self.progress,
             )
             self.ports.up(heartbeat)
-            await self.sleep(FIRST_HEARTBEAT_S if self.job.data.is_own and not self._seen else HEARTBEAT_S)
+            await self.sleep(
+                FIRST_HEARTBEAT_S if self.job.data.is_own and not self._seen else HEARTBEAT_S
+            )
 
     def is_busy(self, name: str) -> bool:
         """Whether a call to this name is running here."""
@@ -290,9 +347,13 @@ class JobNode(Coroutines):
             self._replies.pop(name, None)
             if name in self._serving:
                 self.cancel(self._serving[name])
-            self._serving[name] = self._serve(call, Invocation(name, payload, self.now_s + call.within_s))
+            self._serving[name] = self._serve(
+                call, Invocation(name, payload, self.now_s + call.within_s)
+            )
             self.spawn(self._serving[name])
-        elif call.id == seen[-1] and name in self._replies and not self.ports.is_sending(self.now_s):
+        elif (
+            call.id == seen[-1] and name in self._replies and not self.ports.is_sending(self.now_s)
+        ):
             self._send_reply(*self._replies[name])
 
     async def _serve(self, call: Call, invocation: Invocation) -> None:
@@ -309,12 +370,23 @@ class JobNode(Coroutines):
         error = ""
         try:
             if type(call.body) not in self.handlers:
-                raise RoundFailed(f"a client of this {self.job.architecture} job accepts no {type(call.body).__name__}")
+                raise RoundFailed(
+                    f"a client of this {self.job.architecture} job accepts no"
+                    f" {type(call.body).__name__}"
+                )
             body, payload = await self.handlers[type(call.body)](call.body, invocation)
         except DrlctlError as exc:
             body, payload = Parcel(None)
             error = str(exc)[:MAX_REASON_CHARS]
-        reply = Reply(job=call.job, client=call.client, id=call.id, body=body, error=error, dwell_s=self.now_s - began_at_s)
+
+        reply = Reply(
+            job=call.job,
+            client=call.client,
+            id=call.id,
+            body=body,
+            error=error,
+            dwell_s=self.now_s - began_at_s,
+        )
         self._replies[call.client] = reply, payload
         self._send_reply(reply, payload)
 

@@ -1,4 +1,5 @@
-"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its last round.
+"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its
+last round.
 
 rounds.json                  the ServerCheckpoint, from which a restarted server continues
 ATTEMPT.state.safetensors    the weights of that checkpoint
@@ -33,21 +34,33 @@ class ServerCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     records: tuple[RoundRecord, ...]
     attempt: int
-    """Number of the last round that the server has begun. A repeated round gets a new number, so it rises with each checkpoint."""
+    """Number of the last round that the server has begun.
+
+    A repeated round gets a new number, so it rises with each checkpoint.
+    """
     tau: TauState
     weights_name: str
     """The weights' file. A crash between the two writes leaves the older pair valid."""
 
 
-def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], files: Mapping[str, bytes]) -> None:
-    """Write the weights with further `arrays`, and further `files` as ATTEMPT.NAME; then the records; then remove older files.
+def save_checkpoint(
+    folder: Path, task: Save, arrays: Mapping[str, np.ndarray], files: Mapping[str, bytes]
+) -> None:
+    """Write the weights with further `arrays`, and further `files` as ATTEMPT.NAME; then the
+    records; then remove older files.
 
     Raises OSError.
     """
     contents = {WEIGHTS_NAME: save({"weights": task.weights, **arrays}), **files}
     for name, data in contents.items():
         write_atomically(folder / f"{task.attempt}.{name}", data)
-    kept = ServerCheckpoint(records=task.records, attempt=task.attempt, tau=task.tau, weights_name=f"{task.attempt}.{WEIGHTS_NAME}")
+
+    kept = ServerCheckpoint(
+        records=task.records,
+        attempt=task.attempt,
+        tau=task.tau,
+        weights_name=f"{task.attempt}.{WEIGHTS_NAME}",
+    )
     write_atomically(folder / RECORDS_NAME, msgspec.json.encode(kept))
     for name in contents:
         for old in set(folder.glob(f"*.{name}")) - {folder / f"{task.attempt}.{name}"}:
@@ -55,14 +68,22 @@ def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], 
 
 
 def resume_prepared(prepared: Prepared, folder: Path | None) -> Prepared:
-    """A server's initial state `prepared`, continued from the folder's checkpoint if there is one. Raises InvalidCheckpoint."""
+    """A server's initial state `prepared`, continued from the folder's checkpoint if there is one.
+
+    Raises InvalidCheckpoint.
+    """
     if folder is None or not (folder / RECORDS_NAME).is_file():
         return prepared
     kept = _read_records(folder)
     weights = read_trained(folder)
     if (defect := find_defect(weights, prepared.num_parameters)) is not None:
-        raise InvalidCheckpoint(f"weights in {folder} are {defect}, expected finite float32 [{prepared.num_parameters}]")
-    return replace(prepared, weights=weights, records=kept.records, attempt=kept.attempt, tau=kept.tau)
+        raise InvalidCheckpoint(
+            f"weights in {folder} are {defect}, expected finite float32 [{prepared.num_parameters}]"
+        )
+
+    return replace(
+        prepared, weights=weights, records=kept.records, attempt=kept.attempt, tau=kept.tau
+    )
 
 
 def keep_trained(folder: Path, weights: np.ndarray) -> None:
@@ -77,7 +98,11 @@ def read_trained(folder: Path) -> np.ndarray:
 
 def find_weights_file(folder: Path) -> Path:
     """The file with the last weights of a server or a peer. Raises InvalidCheckpoint."""
-    return folder / (Path(_read_records(folder).weights_name).name if (folder / RECORDS_NAME).is_file() else TRAINED_NAME)
+    return folder / (
+        Path(_read_records(folder).weights_name).name
+        if (folder / RECORDS_NAME).is_file()
+        else TRAINED_NAME
+    )
 
 
 def read_array(path: Path, name: str) -> np.ndarray:
@@ -90,7 +115,9 @@ def read_array(path: Path, name: str) -> np.ndarray:
 
 def make_resume_error(folder: Path, reason: Exception) -> InvalidCheckpoint:
     """The error for a damaged file of a checkpoint."""
-    return InvalidCheckpoint(f"cannot resume the job in {folder}: {reason}; remove that folder to start again")
+    return InvalidCheckpoint(
+        f"cannot resume the job in {folder}: {reason}; remove that folder to start again"
+    )
 
 
 def _read_records(folder: Path) -> ServerCheckpoint:

@@ -1,6 +1,8 @@
-"""Runs the coroutines of a training job inside the node's state machine, without threads, I/O or a clock.
+"""Runs the coroutines of a training job inside the node's state machine, without threads, I/O or a
+clock.
 
-A coroutine suspends only in `wait_until`. The node calls `run` after each event, so a job runs alike on sockets and in virtual time.
+A coroutine suspends only in `wait_until`. The node calls `run` after each event, so a job runs
+alike on sockets and in virtual time.
 """
 
 from __future__ import annotations
@@ -15,7 +17,9 @@ Routine = Coroutine[Wait, None, None]
 
 
 @types.coroutine
-def wait_until(condition: Callable[[], object], until_s: float = math.inf) -> Generator[Wait, None, bool]:
+def wait_until(
+    condition: Callable[[], object], until_s: float = math.inf
+) -> Generator[Wait, None, bool]:
     """Suspend until the condition holds or the deadline passes. Returns whether it holds."""
     if not condition():
         yield condition, until_s
@@ -49,7 +53,14 @@ class Coroutines:
 
     def run(self) -> None:
         """Resume coroutines, the oldest first, until all of them wait."""
-        while ready := next((each for each, (holds, until_s) in self.waiting.items() if until_s <= self.now_s or holds()), None):
+        while ready := next(
+            (
+                each
+                for each, (holds, until_s) in self.waiting.items()
+                if until_s <= self.now_s or holds()
+            ),
+            None,
+        ):
             self.spawn(ready)
 
     async def sleep(self, duration_s: float) -> None:

@@ -1,10 +1,14 @@
-"""Invitations to a job, for devices that only connect outwards. A trainer signs them, and an edge passes them on.
+"""Invitations to a job, for devices that only connect outwards.
 
-A trainer is here a user whose key may start training jobs. Its process, the session, cannot connect to such devices itself.
-The session calls `sign_invitation`, the edge runs `Invitations`, and a device calls `read_invitation` and answers with an Enrolment.
+A trainer signs them, and an edge passes them on.
 
-An invitation has the time of its signature, and the trainer signs it again while the job runs. So an edge can neither make up a job,
-nor repeat an old one, nor keep its devices in one that has ended.
+A trainer is here a user whose key may start training jobs. Its process, the session, cannot connect
+to such devices itself. The session calls `sign_invitation`, the edge runs `Invitations`, and a
+device calls `read_invitation` and answers with an Enrolment.
+
+An invitation has the time of its signature, and the trainer signs it again while the job runs. So
+an edge can neither make up a job, nor repeat an old one, nor keep its devices in one that has
+ended.
 """
 
 from __future__ import annotations
@@ -23,11 +27,15 @@ from drlctl.runtime.messages import Enrolment, FitInvite, FitJob, FitReport, Fit
 from drlctl.runtime.training.common.ports import Ports
 
 VALID_S = 300.0
-"""Largest difference between the time of an invitation and a device's clock. Source: the default clock skew of Kerberos, RFC 4120."""
+"""Largest difference between the time of an invitation and a device's clock.
+
+Source: the default clock skew of Kerberos, RFC 4120.
+"""
 RENEW_S = 60.0
 """Age at which a trainer signs an invitation again."""
 _PURPOSE = b"drlctl invitation\n"
-"""Prefix of the signed data, so that a signature of something else is not valid for an invitation."""
+"""Prefix of the signed data, so that a signature of something else is not valid for an invitation.
+"""
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,24 +55,38 @@ def sign_invitation(terms: Terms, key: OwnKey | None) -> FitInvite:
 
 
 def read_invitation(keyring: Keyring | None, invite: FitInvite) -> Terms:
-    """The terms, if a trainer of this keyring has signed them within VALID_S of now, for a job on the clients' own data.
+    """The terms, if a trainer of this keyring has signed them within VALID_S of now, for a job on
+    the clients' own data.
 
-    Such a job sends no examples and no activations (NO_OWN_DATA in runtime/messages/training_job.py). Raises NotAllowed.
+    Such a job sends no examples and no activations (NO_OWN_DATA in
+    runtime/messages/training_job.py). Raises NotAllowed.
     """
-    if keyring is None or not keyring.is_trainer(invite.key) or not is_signed(_PURPOSE + invite.terms, invite.signature, invite.key):
-        raise NotAllowed("no key with the role trainer on this device has signed the job: see `drlctl token new trainer`")
+    if (
+        keyring is None
+        or not keyring.is_trainer(invite.key)
+        or not is_signed(_PURPOSE + invite.terms, invite.signature, invite.key)
+    ):
+        raise NotAllowed(
+            "no key with the role trainer on this device has signed the job: see `drlctl token new"
+            " trainer`"
+        )
+
     try:
         terms = msgspec.msgpack.decode(invite.terms, type=Terms)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise NotAllowed(f"this device cannot read the job: {exc}; upgrade drlctl on it") from exc
+
     off_s = abs(time.time() - terms.signed_at_s)
     if not off_s <= VALID_S:  # this also refuses NaN
         raise NotAllowed(
-            f"this device's clock differs by {off_s:.0f} s from the time of the job's signature, expected at most {VALID_S:g} s;"
-            " set the clocks of the device and of the trainer's host"
+            f"this device's clock differs by {off_s:.0f} s from the time of the job's signature,"
+            f" expected at most {VALID_S:g} s; set the clocks of the device and of the trainer's"
+            " host"
         )
     if terms.job.name != invite.job or not terms.job.data.is_own:
-        raise NotAllowed("an edge may pass on only jobs on the clients' own data, and only under their names")
+        raise NotAllowed(
+            "an edge may pass on only jobs on the clients' own data, and only under their names"
+        )
     return terms
 
 
@@ -81,24 +103,32 @@ class Invitations:
         self._job = ""
         self._terms = b""
         self._answers: dict[bytes, Enrolment] = {}
-        """Connection -> the device's reply, the latest last. A restarted device has another connection, so it is invited again."""
+        """Connection -> the device's reply, the latest last.
+
+        A restarted device has another connection, so it is invited again.
+        """
 
     def invite(self, session: bytes, invite: FitInvite) -> None:
-        """Pass the invitation on to the devices without a final reply to it, and tell the session all replies so far.
+        """Pass the invitation on to the devices without a final reply to it, and tell the session
+        all replies so far.
 
-        `session`: the connection of the trainer's process that runs the job. A reply is final if the device is ready or has refused.
-        A newly signed invitation goes to all devices again. A FitReport marks the end of the replies.
+        `session`: the connection of the trainer's process that runs the job. A reply is final if
+        the device is ready or has refused. A newly signed invitation goes to all devices again. A
+        FitReport marks the end of the replies.
         """
         downstream = self._ports.downstream.peers
         known = self._answers if invite.terms == self._terms else {}
         self._job = invite.job
         self._terms = invite.terms
         replies = [replace(reply, request_id=invite.request_id) for reply in known.values()]
-        self._answers = {peer: reply for peer, reply in known.items() if peer in downstream and reply.is_final}
+        self._answers = {
+            peer: reply for peer, reply in known.items() if peer in downstream and reply.is_final
+        }
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)
         for peer in downstream:
             if peer not in self._answers:
                 self._ports.down(peer, invite)
+
         for reply in replies:
             self._ports.down(session, reply)
         self._ports.down(session, end)

@@ -1,4 +1,5 @@
-"""The loop of every training job, on its server: rounds, retries, aggregation frequency (tau), evaluation, records and checkpoints.
+"""The loop of every training job, on its server: rounds, retries, aggregation frequency (tau),
+evaluation, records and checkpoints.
 
 An architecture subclasses `JobLoop` and implements `run_round`. Start reading at `_train`.
 """
@@ -25,20 +26,32 @@ from drlctl.runtime.training.tau.control import AdaptiveTau, TauState, make_roun
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 UNSAVED_ROUNDS = 2
-"""Rounds that a crash can lose: one being evaluated and the current one. Each may have had as many attempts as the job allows."""
+"""Rounds that a crash can lose: one being evaluated and the current one.
+
+Each may have had as many attempts as the job allows.
+"""
 GATHER_S = 10.0
-"""Time after which a job on the clients' own data begins with only a quorum. Clients load their data before the server starts."""
+"""Time after which a job on the clients' own data begins with only a quorum.
+
+Clients load their data before the server starts.
+"""
 REASONS_BYTES = 4000
 """Room in a message for the reasons why clients or attempts were left out."""
 REPORT_BYTES = MAX_HEADER_BYTES - 1024
-"""Limit on the records in a report, which is a header without tensors. The session requests the rest after the last record it received."""
+"""Limit on the records in a report, which is a header without tensors.
+
+The session requests the rest after the last record it received.
+"""
 
 RoundResult = tuple[np.ndarray, RoundRecord]
 """The new weights float32 [P], and the record of their round."""
 
 
 class JobLoop(ABC):
-    """The server of one job. It continues from the checkpoint in `node.prepared`, if there is one."""
+    """The server of one job.
+
+    It continues from the checkpoint in `node.prepared`, if there is one.
+    """
 
     joining = "joined"
     """What clients must have done before the first round, for the error message."""
@@ -62,18 +75,25 @@ class JobLoop(ABC):
         self.phase: FitPhase = "joining"
         self.message = ""
         """The last error."""
-        self.decided_tau = self.records[-1].tau if self.records and self.records[-1].tau_by == "policy" else 0
+        self.decided_tau = (
+            self.records[-1].tau if self.records and self.records[-1].tau_by == "policy" else 0
+        )
         """The tau that a policy has asked for last; 0 if none has."""
         self._rule: AdaptiveTau | None = None
         self._tau = TauState(tau=job.tau.tau)
         if job.tau.rule == "adaptive":
             self._rule = AdaptiveTau(
-                learning_rate=job.local.learning_rate, budget=job.tau.budget_s, phi=job.tau.phi, max_tau=job.tau.max_tau
+                learning_rate=job.local.learning_rate,
+                budget=job.tau.budget_s,
+                phi=job.tau.phi,
+                max_tau=job.tau.max_tau,
             )
             self._tau = prepared.tau or self._rule.start()
+
         self._began_at_s = node.now_s - (self.records[-1].at_s if self.records else 0.0)
         unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if self.records else 0
-        self._attempt = max(prepared.attempt + unsaved, int(node.now_s))  # above those of an earlier start, with or without a checkpoint
+        # Above those of an earlier start, with or without a checkpoint.
+        self._attempt = max(prepared.attempt + unsaved, int(node.now_s))
 
     async def run(self) -> None:
         """Run the job until it is done or has failed."""
@@ -93,13 +113,16 @@ class JobLoop(ABC):
             self.num_rounds = record.round
             if self._rule is not None:
                 surface = LossSurface(*record.surface) if record.surface else None
-                costs = make_round_report(record.tau, record.compute_s, record.transfer_s + record.waiting_s, surface)
+                costs = make_round_report(
+                    record.tau, record.compute_s, record.transfer_s + record.waiting_s, surface
+                )
                 self._tau = self._rule.next(self._tau, costs)
             if self._tau.discard:
                 record.left_out["its result"] = "adaptive tau discards weights that have diverged"
                 record = replace(record, surface=None)
             else:
                 self.weights = weights
+
             saving = self._evaluate_and_save(record)
             self.node.spawn(saving)
             if self.waits_for_evaluation:
@@ -113,30 +136,50 @@ class JobLoop(ABC):
             if self.decided_tau and self.job.tau.rule == "decided":
                 tau_by = "policy"
                 self._tau = replace(self._tau, tau=min(self.decided_tau, self.job.tau.max_tau))
+
             try:
                 weights, record = await self.run_round(self.make_order())
             except RoundFailed as exc:
                 failures[f"attempt {len(failures) + 1}"] = str(exc)
                 if len(failures) == self.job.max_failed_rounds:
-                    raise RoundFailed(f"{len(failures)} rounds failed in a row, the last one: {exc}") from exc
+                    raise RoundFailed(
+                        f"{len(failures)} rounds failed in a row, the last one: {exc}"
+                    ) from exc
                 self.message = f"round {self.num_rounds + 1} failed and is repeated: {exc}"
             else:
                 self.message = ""
-                return weights, replace(record, tau_by=tau_by, left_out=shorten_reasons(failures | record.left_out))
+                return weights, replace(
+                    record, tau_by=tau_by, left_out=shorten_reasons(failures | record.left_out)
+                )
 
     async def _evaluate_and_save(self, record: RoundRecord) -> None:
-        """Complete and publish a round's record, and write the checkpoint. The job continues if either fails."""
+        """Complete and publish a round's record, and write the checkpoint.
+
+        The job continues if either fails.
+        """
         attempt = self._attempt
-        if self._is_over or record.round % self.job.evaluate_every == 0 or self.job.target_accuracy is not None:
+        if (
+            self._is_over
+            or record.round % self.job.evaluate_every == 0
+            or self.job.target_accuracy is not None
+        ):
             self.is_evaluating = True
             try:
                 record = await self.evaluate(record)
             except RoundFailed as exc:
                 self.message = f"round {record.round} was not evaluated: {exc}"
             self.is_evaluating = False
+
         self.records.append(record)
         try:
-            await self.node.compute(Save(weights=self.weights, records=tuple(self.records), attempt=attempt, tau=self._tau))
+            await self.node.compute(
+                Save(
+                    weights=self.weights,
+                    records=tuple(self.records),
+                    attempt=attempt,
+                    tau=self._tau,
+                )
+            )
         except RoundFailed as exc:
             self.message = f"not saved: {exc}"
 
@@ -146,7 +189,8 @@ class JobLoop(ABC):
     async def run_round(self, order: Round) -> RoundResult:
         """Train for one round from `weights`. Raise RoundFailed to have it repeated.
 
-        Wait until `is_evaluating` is false before changing the trainer's state, which belongs to the last round's checkpoint until then.
+        Wait until `is_evaluating` is false before changing the trainer's state, which belongs to
+        the last round's checkpoint until then.
         """
 
     async def evaluate(self, record: RoundRecord) -> RoundRecord:
@@ -165,12 +209,17 @@ class JobLoop(ABC):
         gathered_at_s = node.now_s + GATHER_S if self.job.data.is_own else math.inf
 
         def is_complete() -> bool:
-            return len(self.joined) >= (self.quorum if node.now_s >= gathered_at_s else len(node.clients))
+            return len(self.joined) >= (
+                self.quorum if node.now_s >= gathered_at_s else len(node.clients)
+            )
 
         while node.now_s < self.join_by_s and not is_complete():
             await wait_until(is_complete, self.join_by_s)
         if len(self.joined) < max(1, self.quorum):
-            raise RoundFailed(f"only {', '.join(self.joined) or 'no client'} {self.joining} in time; expected at least {self.quorum}")
+            raise RoundFailed(
+                f"only {', '.join(self.joined) or 'no client'} {self.joining} in time; expected at"
+                f" least {self.quorum}"
+            )
 
     # ------------------------------------------------------------ what architectures use
 
@@ -198,10 +247,17 @@ class JobLoop(ABC):
             **fields,
         )
 
-    def make_record(self, clients: Collection[str], drawn: Sequence[str], metrics: Mapping[str, float], **fields: Any) -> RoundRecord:
+    def make_record(
+        self,
+        clients: Collection[str],
+        drawn: Sequence[str],
+        metrics: Mapping[str, float],
+        **fields: Any,
+    ) -> RoundRecord:
         """The record of the round that ends now, with the node's counters, which it resets.
 
-        `metrics` has the bytes on the uplinks only if they differ from those that this node has counted.
+        `metrics` has the bytes on the uplinks only if they differ from those that this node has
+        counted.
         """
         node = self.node
         measured = defaultdict(float, metrics)
@@ -217,9 +273,14 @@ class JobLoop(ABC):
             loss=measured["loss"],
             compute_s=measured["compute_s"],
             transfer_s=measured["transfer_s"],
-            waiting_s=max(0.0, measured["lasted_s"] - measured["compute_s"] - measured["transfer_s"]),
+            waiting_s=max(
+                0.0, measured["lasted_s"] - measured["compute_s"] - measured["transfer_s"]
+            ),
             up_bytes=(round(metrics.get("uplink_up_bytes", up_bytes)), up_bytes if by_wan else 0),
-            down_bytes=(round(metrics.get("uplink_down_bytes", down_bytes)), down_bytes if by_wan else 0),
+            down_bytes=(
+                round(metrics.get("uplink_down_bytes", down_bytes)),
+                down_bytes if by_wan else 0,
+            ),
             device_joules=measured["joules"],
             raw_bytes=round(measured["raw_bytes"]),
             serving_s=measured["serving_s"] or None,
@@ -237,9 +298,11 @@ class JobLoop(ABC):
         return f"round {self.num_rounds + 1} waits for {', '.join(stalled)}: {STALLED}"
 
     def report(self, request_id: int, since_round: int) -> FitReport:
-        """The job's progress, with as many records after `since_round` as fit into a message, but at least one.
+        """The job's progress, with as many records after `since_round` as fit into a message, but
+        at least one.
 
-        One record always fits, because jobs with too many names are refused (runtime/training/role_assignment.py).
+        One record always fits, because jobs with too many names are refused
+        (runtime/training/role_assignment.py).
         """
         bare = FitReport(
             request_id=request_id,
@@ -263,5 +326,11 @@ class JobLoop(ABC):
 
 
 def shorten_reasons(reasons: Mapping[str, str]) -> dict[str, str]:
-    """Give each reason an equal share of REASONS_BYTES. A character that is cut in two is dropped."""
-    return {name: reason.encode()[: REASONS_BYTES // len(reasons)].decode(errors="ignore") for name, reason in reasons.items()}
+    """Give each reason an equal share of REASONS_BYTES.
+
+    A character that is cut in two is dropped.
+    """
+    return {
+        name: reason.encode()[: REASONS_BYTES // len(reasons)].decode(errors="ignore")
+        for name, reason in reasons.items()
+    }

@@ -13,7 +13,9 @@ import torch
 
 
 def draw_minibatch(num_examples: int, batch_size: int, seed: int, step: int) -> np.ndarray:
-    """int64 indices of one step's batch. Every epoch is shuffled anew; an incomplete last batch is dropped.
+    """int64 indices of one step's batch.
+
+    Every epoch is shuffled anew; an incomplete last batch is dropped.
 
     A client with fewer examples than a batch uses all of them in every step.
     """
@@ -34,10 +36,12 @@ def derive_step_seed(seed: int, step: int) -> int:
 
 @contextmanager
 def seed_step_randomness(seed: int, step: int, threads: int = 1) -> Iterator[None]:
-    """Seed torch's generator from `seed` and `step`, and set its number of threads. Restores both afterwards.
+    """Seed torch's generator from `seed` and `step`, and set its number of threads.
 
-    The numbers equal those after `torch.manual_seed`, which also seeds absent devices and formats the call stack for each. On small
-    networks that takes longer than the step.
+    Restores both afterwards.
+
+    The numbers equal those after `torch.manual_seed`, which also seeds absent devices and formats
+    the call stack for each. On small networks that takes longer than the step.
     """
     before = torch.get_rng_state()
     threads_before = torch.get_num_threads()

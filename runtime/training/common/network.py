@@ -1,9 +1,10 @@
 """The network of a job: create and evaluate it.
 
-It is the factory's network, so its state dict is the one that plain PyTorch loads. Hooks, which keep the names of the weights, let it take
-the examples as they are stored, and return logits.
+It is the factory's network, so its state dict is the one that plain PyTorch loads. Hooks, which
+keep the names of the weights, let it take the examples as they are stored, and return logits.
 
-Only the trainer's host has the job's model. So each node builds the network from its own code, and checks it against `job.model_facts`.
+Only the trainer's host has the job's model. So each node builds the network from its own code, and
+checks it against `job.model_facts`.
 """
 
 from __future__ import annotations
@@ -39,34 +40,51 @@ LEAST_PROBABILITY = 1e-30
 
 
 def make_job_network(job: FitJob) -> nn.Module:
-    """The job's network, before its weights are loaded. Raises InvalidModel, also if it differs from that of the job's model."""
+    """The job's network, before its weights are loaded.
+
+    Raises InvalidModel, also if it differs from that of the job's model.
+    """
     facts = job.model_facts
     network = make_network(job.network.factory, job.network.arguments, job.seed)
     if job.frozen_layers:
         freeze_lowest_layers(network, job.frozen_layers)
+
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(job.seed)
         fit_heads(network, facts.heads, len(job.data.classes), head_only=job.head_only)
+
     if facts.layout and hash_layout(network) != facts.layout:
-        raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
+        raise InvalidModel(
+            f"{job.network.factory} has other layers here than on the trainer's host; copy its code"
+            " from there"
+        )
+
     network = return_logits(take_examples(network, facts), facts)
     # The probe is what the network answered on the trainer's host with made-up weights.
     if facts.probe and not is_same_reply(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
-            f"{job.network.factory} has the same layers here as on the trainer's host, but gives other replies; copy its code from there"
+            f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
+            " other replies; copy its code from there"
         )
     return network
 
 
 def make_server_network(prepare: Prepare) -> nn.Module:
-    """The job's network with its first weights. Raises InvalidModel, and InvalidTensor for weights of another network."""
+    """The job's network with its first weights.
+
+    Raises InvalidModel, and InvalidTensor for weights of another network.
+    """
     network = make_job_network(prepare.job)
     load_weights(network, *prepare.read_start_weights())
     return network
 
 
 def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
-    """Write the P trained values and running statistics, and the F frozen values, both float32, into the network. Raises InvalidTensor."""
+    """Write the P trained values and running statistics, and the F frozen values, both float32,
+    into the network.
+
+    Raises InvalidTensor.
+    """
     if tensors := flat.list_frozen(network):
         flat.fill(tensors, frozen)
     elif frozen.size:
@@ -74,23 +92,37 @@ def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) ->
     flat.from_vector(network, weights)
 
 
-def fit_heads(network: nn.Module, heads: tuple[str, ...], num_classes: int, *, head_only: bool) -> None:
-    """Give the named layers one output for each class. With `head_only`, freeze all others. Raises InvalidModel."""
+def fit_heads(
+    network: nn.Module, heads: tuple[str, ...], num_classes: int, *, head_only: bool
+) -> None:
+    """Give the named layers one output for each class.
+
+    With `head_only`, freeze all others. Raises InvalidModel.
+    """
     layers = dict(network.named_modules())
     if head_only:
         network.requires_grad_(False)
+
     for name in heads:
         old = layers.get(name)
         if not isinstance(old, nn.Linear | nn.Conv2d):
-            raise InvalidModel(f"expected a linear layer or a convolution {name!r} in the network; copy its code from the trainer's host")
+            raise InvalidModel(
+                f"expected a linear layer or a convolution {name!r} in the network; copy its code"
+                " from the trainer's host"
+            )
         if len(old.weight) != num_classes:
-            network.set_submodule(name, make_resized_layer(old, num_classes, has_bias=old.bias is not None))
+            network.set_submodule(
+                name, make_resized_layer(old, num_classes, has_bias=old.bias is not None)
+            )
         network.get_submodule(name).requires_grad_(True)
 
 
 def hash_layout(network: nn.Module) -> str:
     """Digest of the names and shapes of the weights, and of which are trained."""
-    layout = [(name, list(tensor.shape), tensor.requires_grad) for name, tensor in network.state_dict(keep_vars=True).items()]
+    layout = [
+        (name, list(tensor.shape), tensor.requires_grad)
+        for name, tensor in network.state_dict(keep_vars=True).items()
+    ]
     return hashlib.sha256(msgspec.json.encode(layout)).hexdigest()
 
 
@@ -99,7 +131,9 @@ def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
     preprocess = _make_preprocessing(facts)
     keyword = facts.input_name
 
-    def convert(_module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def convert(
+        _module: nn.Module, inputs: tuple[Any, ...], _named: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
         (batch,) = inputs
         values = preprocess(batch) if batch.dtype == torch.uint8 else batch
         if keyword:
@@ -129,7 +163,9 @@ def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Ten
 
 
 def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """Add a hook so that the network returns a list with the logits of each exit, and return the network."""
+    """Add a hook so that the network returns a list with the logits of each exit, and return the
+    network.
+    """
 
     def convert(_module: nn.Module, _inputs: object, reply: Any) -> list[torch.Tensor]:
         tensors = list(name_tensors(reply).values())
@@ -149,12 +185,19 @@ def get_device(network: nn.Module) -> torch.device:
 
 def slice_evaluation_batches(examples: Examples) -> Iterator[slice]:
     """The rows of each batch."""
-    size = max(1, min(EVALUATION_BATCH, EVALUATION_VALUES // max(1, math.prod(examples.images.shape[1:]))))
+    size = max(
+        1, min(EVALUATION_BATCH, EVALUATION_VALUES // max(1, math.prod(examples.images.shape[1:])))
+    )
     return (slice(start, start + size) for start in range(0, len(examples.labels), size))
 
 
-def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None) -> torch.Tensor:
-    """The logits of the last exit, [N, C] on the CPU. `after` is called after each batch, and may raise to stop."""
+def compute_logits(
+    network: nn.Module, examples: Examples, after: Callable[[], None] = lambda: None
+) -> torch.Tensor:
+    """The logits of the last exit, [N, C] on the CPU.
+
+    `after` is called after each batch, and may raise to stop.
+    """
     network.eval()
     batches = []
     with torch.no_grad():
@@ -168,7 +211,9 @@ def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], N
 
 def score_logits(logits: torch.Tensor, labels: np.ndarray) -> tuple[float, float]:
     """(accuracy, mean cross entropy) of logits [N, C]."""
-    return float(_find_right(logits, labels).mean()), float(functional.cross_entropy(logits, torch.tensor(labels)))
+    return float(_find_right(logits, labels).mean()), float(
+        functional.cross_entropy(logits, torch.tensor(labels))
+    )
 
 
 def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, float]:
@@ -176,11 +221,14 @@ def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, flo
     return score_logits(compute_logits(network, examples), examples.labels)
 
 
-def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new_classes: list[int]) -> np.ndarray:
+def count_outcomes(
+    old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new_classes: list[int]
+) -> np.ndarray:
     """Compare two versions by their logits [N, C]. Returns int64 [C, 4], a row for each class.
 
-    The columns count the examples that get the right reply from: neither version, only the new one, only the old one, both.
-    The old version never answers with one of `new_classes`. Their logits come from random weights.
+    The columns count the examples that get the right reply from: neither version, only the new one,
+    only the old one, both. The old version never answers with one of `new_classes`. Their logits
+    come from random weights.
     """
     old = old.clone()
     old[:, new_classes] = -math.inf

@@ -1,6 +1,7 @@
 """A job's optimiser: torch's SGD or AdamW, called as functions.
 
-The classes of torch.optim call the same functions, but first import torch's compiler. That costs each client 1.5 s and 70 MB (torch 2.13).
+The classes of torch.optim call the same functions, but first import torch's compiler. That costs
+each client 1.5 s and 70 MB (torch 2.13).
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ class _Moments(NamedTuple):
 
 
 class Optimiser:
-    """Changes the trainable parameters of a network, on their device. A step leaves out those without a gradient."""
+    """Changes the trainable parameters of a network, on their device.
+
+    A step leaves out those without a gradient.
+    """
 
     def __init__(self, network: nn.Module, spec: LocalSpec) -> None:
         self._parameters = flat.list_trainable(network)
@@ -37,10 +41,14 @@ class Optimiser:
 
     def step(self) -> None:
         """Apply the gradients that the parameters have."""
-        gradients: dict[torch.Tensor, torch.Tensor] = {one: one.grad for one in self._parameters if one.grad is not None}
+        gradients: dict[torch.Tensor, torch.Tensor] = {
+            one: one.grad for one in self._parameters if one.grad is not None
+        }
         if gradients:
             with torch.no_grad():
-                (self._apply_adamw if self._spec.optimiser == "adamw" else self._apply_sgd)(list(gradients), list(gradients.values()))
+                (self._apply_adamw if self._spec.optimiser == "adamw" else self._apply_sgd)(
+                    list(gradients), list(gradients.values())
+                )
 
     def zero_grad(self) -> None:
         """Free the gradients."""
@@ -67,12 +75,21 @@ class Optimiser:
             nesterov=False,
             maximize=False,
         )
-        # `sgd` has written each parameter's first velocity into the list. Without momentum, the entries stay None.
-        self.velocities |= {parameter: new for parameter, new in zip(parameters, velocities, strict=True) if new is not None}
+
+        # `sgd` has written each parameter's first velocity into the list. Without momentum, the
+        # entries stay None.
+        self.velocities |= {
+            parameter: new
+            for parameter, new in zip(parameters, velocities, strict=True)
+            if new is not None
+        }
 
     def _apply_adamw(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:
         for new in set(parameters) - self._moments.keys():
-            self._moments[new] = _Moments(torch.zeros_like(new), torch.zeros_like(new), torch.zeros((), device=new.device))
+            self._moments[new] = _Moments(
+                torch.zeros_like(new), torch.zeros_like(new), torch.zeros((), device=new.device)
+            )
+
         moments = [self._moments[parameter] for parameter in parameters]
         adamw(
             parameters,

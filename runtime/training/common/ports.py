@@ -1,8 +1,10 @@
-"""Sending messages of training jobs, over the same links and with the same energy model as requests.
+"""Sending messages of training jobs, over the same links and with the same energy model as
+requests.
 
-Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the connection of the command that runs a job.
-The methods do no I/O. They append `Send` instructions to `out`, which the node carries out.
-A message with tensors is a transfer: its `request_id` is set here, and the node above acknowledges it.
+Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the
+connection of the command that runs a job. The methods do no I/O. They append `Send` instructions to
+`out`, which the node carries out. A message with tensors is a transfer: its `request_id` is set
+here, and the node above acknowledges it.
 """
 
 from __future__ import annotations
@@ -28,7 +30,13 @@ TRANSFER_BASE = NUM_REQUEST_IDS
 class Ports:
     """A node's connections to the node above and the downstream nodes."""
 
-    def __init__(self, spec: NodeSpec, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
+    def __init__(
+        self,
+        spec: NodeSpec,
+        peers: Peers,
+        downstream: Downstream,
+        power: tuple[ComputePower, RadioPower] | None,
+    ) -> None:
         self.name = spec.name
         self.downstream = downstream
         self.out: list[Instruction] = []
@@ -42,19 +50,25 @@ class Ports:
         self._ids = itertools.count(TRANSFER_BASE)
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
-        """Send to the upstream node; None if it is not reachable. Only a transfer needs the time."""
+        """Send to the upstream node; None if it is not reachable.
+
+        Only a transfer needs the time.
+        """
         upstream = self._peers.up
         if upstream is None or not upstream.is_reachable:
             return None
         if payload.frames:
             self.last_transfer = next(self._ids)
             self._sent_at_s = at_s
-            send = upstream.send_payload(self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s)
+            send = upstream.send_payload(
+                self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s
+            )
             if self._power is not None:
                 sent = Transmission(at_s=0.0, num_bytes=send.num_bytes, duration_s=send.sending_s)
                 self.radio_joules += compute_active_joules(self._power[1], sent)
         else:
             send = upstream.send_control(message)
+
         self.out.append(send)
         return send
 
@@ -62,7 +76,9 @@ class Ports:
         """Send to a downstream node, or to a session. Returns the size in bytes."""
         if payload.frames:
             transfer = next(self._ids)
-            send = self.downstream.send_payload(peer, transfer, replace(message, request_id=transfer), payload)
+            send = self.downstream.send_payload(
+                peer, transfer, replace(message, request_id=transfer), payload
+            )
         else:
             send = self.downstream.send_control(peer, message)
         self.out.append(send)
@@ -80,7 +96,10 @@ class Ports:
         return self.unacknowledged_bytes > 0 and at_s < self._sent_at_s + STALLED_S
 
     def take_joules(self, compute_s: float) -> float:
-        """Modelled energy of this computation above idle, and of the transfers since the last call; 0 on nodes without a battery."""
+        """Modelled energy of this computation above idle, and of the transfers since the last call.
+
+        The result is 0 on nodes without a battery.
+        """
         if self._power is None:
             return 0.0
         joules = self.radio_joules + self._power[0].compute_above_idle_joules(compute_s)

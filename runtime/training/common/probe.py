@@ -1,6 +1,8 @@
-"""Find out whether two hosts have the same code for a network, without sending its code or its weights.
+"""Find out whether two hosts have the same code for a network, without sending its code or its
+weights.
 
-Both hosts give the network the same synthetic weights and the same synthetic example, and its replies are compared.
+Both hosts give the network the same synthetic weights and the same synthetic example, and its
+replies are compared.
 """
 
 from __future__ import annotations
@@ -23,13 +25,19 @@ PERIOD = 65_537
 
 
 def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
-    """Overwrite the weights of a job's network, and return its first logits; none if they are not finite."""
-    noise = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)  # numpy keeps this generator's values in all versions
+    """Overwrite the weights of a job's network, and return its first logits; none if they are not
+    finite.
+    """
+    # numpy keeps this generator's values in all versions.
+    noise = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)
     with use_one_thread(), torch.no_grad():
         for name, tensor in network.state_dict().items():
             if tensor.is_floating_point():
                 tensor.copy_(torch.from_numpy(_as_weights(name, np.resize(noise, tensor.shape))))
-        logits = network.eval()(torch.from_numpy(_as_input(np.resize(noise, example.shape), example.dtype)))[-1][0, :NUM_LOGITS]
+        logits = network.eval()(
+            torch.from_numpy(_as_input(np.resize(noise, example.shape), example.dtype))
+        )[-1][0, :NUM_LOGITS]
+
     if logits.isfinite().all():
         return tuple(logits.tolist())
     return ()
@@ -37,18 +45,26 @@ def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
 
 def is_same_reply(found: Sequence[float], expected: Sequence[float]) -> bool:
     """Whether two results of `probe_network` come from the same code. `expected` is not empty."""
-    return len(found) == len(expected) and np.allclose(found, expected, rtol=0, atol=TOLERANCE * max(map(abs, expected)))
+    return len(found) == len(expected) and np.allclose(
+        found, expected, rtol=0, atol=TOLERANCE * max(map(abs, expected))
+    )
 
 
 def _as_weights(name: str, noise: np.ndarray) -> np.ndarray:
-    """Values that keep the signal's size from layer to layer. Source for matrices: He et al., ICCV 2015 (arXiv:1502.01852), eq. 10."""
+    """Values that keep the signal's size from layer to layer.
+
+    Source for matrices: He et al., ICCV 2015 (arXiv:1502.01852), eq. 10.
+    """
     if noise.ndim > 1:
         return noise * math.sqrt(6 / max(1, math.prod(noise.shape[1:])))
     return np.asarray(0.1 * noise + (0 if name.endswith(("bias", "mean")) else 1))
 
 
 def _as_input(noise: np.ndarray, dtype: str) -> np.ndarray:
-    """Convert noise to an input of this dtype. Integers other than bytes are 0 or 1, because they may be indices."""
+    """Convert noise to an input of this dtype.
+
+    Integers other than bytes are 0 or 1, because they may be indices.
+    """
     if np.dtype(dtype).kind == "f":
         return noise.astype(dtype)
     return ((noise + 1) * 127 if dtype == "uint8" else noise > 0).astype(dtype)

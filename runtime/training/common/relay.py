@@ -8,7 +8,10 @@ from drlctl.runtime.training.common.calls import JobNode
 
 
 def start_relay(node: JobNode) -> None:
-    """Forward the job's messages. A call to a client that has not joined here is dropped, and its caller repeats it."""
+    """Forward the job's messages.
+
+    A call to a client that has not joined here is dropped, and its caller repeats it.
+    """
     peers: dict[str, bytes] = {}
 
     def forward(event: Received) -> None:

@@ -16,12 +16,14 @@ from drlctl.runtime.messages import CallId
 
 PATIENCE_ROUNDS = 3
 """Usual round times without progress after which a client has stalled. Inference has priority
-over training, so a round can well take twice as long as the last one."""
+over training, so a round can well take twice as long as the last one.
+"""
 MIN_PATIENCE_S = 20.0
 """As long as a client may be silent, so that short rounds survive a pause of a link or a host."""
 MAX_EXTENSION = 10
 """Factor by which progress extends the patience at most, because a client can invent progress.
-A client's first round has no such limit: it may compute features for many minutes, once."""
+A client's first round has no such limit: it may compute features for many minutes, once.
+"""
 NUM_REMEMBERED = 3
 """Durations that are kept: a training round, and the two short evaluations that end a job."""
 

@@ -1,7 +1,9 @@
-"""Tasks that a node gives its training thread in every kind of job (federated, split, gossip and others), and their results.
+"""Tasks that a node gives its training thread in every kind of job (federated, split, gossip and
+others), and their results.
 
-A job begins with `Prepare` and ends with `Forget`. In between, its server may `Save` its state.
-The weights are one vector float32 [P] of the values that training changes. The base is a vector float32 [F] of the frozen values.
+A job begins with `Prepare` and ends with `Forget`. In between, its server may `Save` its state. The
+weights are one vector float32 [P] of the values that training changes. The base is a vector float32
+[F] of the frozen values.
 """
 
 from __future__ import annotations
@@ -52,7 +54,10 @@ class Computation(TrainingTask, Generic[Done], frozen=True):
 
 
 class CancelTask(TrainingTask, frozen=True):
-    """Stop the task with this number after its current step, because nobody awaits it. Not queued."""
+    """Stop the task with this number after its current step, because nobody awaits it.
+
+    Not queued.
+    """
 
 
 class Held(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,11 +90,17 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
         return None
 
     def read_start_weights(self) -> tuple[np.ndarray, np.ndarray]:
-        """The weights float32 [P] and the frozen values float32 [F] of the job's model. Raises InvalidTensor if they do not fit it."""
+        """The weights float32 [P] and the frozen values float32 [F] of the job's model.
+
+        Raises InvalidTensor if they do not fit it.
+        """
         facts = self.job.model_facts
         vectors = read_vectors(self.start)
         if [vector.size for vector in vectors] != [facts.num_parameters, facts.num_frozen]:
-            raise InvalidTensor(f"expected {facts.num_parameters} and {facts.num_frozen} finite weights of {self.job.model!r}")
+            raise InvalidTensor(
+                f"expected {facts.num_parameters} and {facts.num_frozen} finite weights of"
+                f" {self.job.model!r}"
+            )
         return vectors[0], vectors[1]
 
 
@@ -108,7 +119,10 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     """Number of the last round begun before the checkpoint."""
     tau: TauState | None = None
     base: np.ndarray | None = None
-    """The pretrained weights that clients need, float32 [F]. Only at the server of a transfer-learning job."""
+    """The pretrained weights that clients need, float32 [F].
+
+    Only at the server of a transfer-learning job.
+    """
     base_digest: str = ""
     """Digest of the base that a client already has."""
     held: dict[str, Held] = msgspec.field(default_factory=dict)
@@ -122,7 +136,10 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     left_out: list[str] = msgspec.field(default_factory=list)
     """Lines about the files and folders of its own data that a client does not read."""
     first_weights: np.ndarray | None = None
-    """The original weights of the job's model, even after a restart. Only at the server of a federated job."""
+    """The original weights of the job's model, even after a restart.
+
+    Only at the server of a federated job.
+    """
 
 
 class Save(Computation[TrainingResult], frozen=True, kw_only=True):

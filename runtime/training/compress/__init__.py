@@ -26,16 +26,23 @@ COMPRESSORS: dict[str, UpdateCompressor] = {
     "topk2+qsgd4+ef": ErrorFeedback(LargestK(0.02, Qsgd(4, bucket_elements=64))),
     "topk3+sign+ef": ErrorFeedback(LargestK(0.03, Sign())),
 }
-"""Name -> compressor. The number is bits after qsgd, and the density in percent after topk and randomk. `+ef` means error feedback.
+"""Name -> compressor.
 
-`topk+sign+ef` is sparse ternary compression. The largest values are similar enough to share one magnitude, and the bits saved pay for more
-values. Source: Sattler, Wiedemann, Mueller, Samek, IEEE TNNLS 31(9), 2020 (arXiv:1903.02891), algorithm 1.
-Buckets are smaller where there are few levels or all values are large, because the error grows with the bucket.
+The number is bits after qsgd, and the density in percent after topk and randomk. `+ef` means error
+feedback.
+
+`topk+sign+ef` is sparse ternary compression. The largest values are similar enough to share one
+magnitude, and the bits saved pay for more values. Source: Sattler, Wiedemann, Mueller, Samek, IEEE
+TNNLS 31(9), 2020 (arXiv:1903.02891), algorithm 1. Buckets are smaller where there are few levels or
+all values are large, because the error grows with the bucket.
 """
 
 
 def find_compressor(name: str, num_rounds: int) -> UpdateCompressor:
-    """The compressor of that name, for a job of `num_rounds` rounds. Raises InvalidConfig, which lists the names."""
+    """The compressor of that name, for a job of `num_rounds` rounds.
+
+    Raises InvalidConfig, which lists the names.
+    """
     compressor = COMPRESSORS.get(name)
     if compressor is None:
         raise InvalidConfig(describe_unknown_name("compressor", name, COMPRESSORS))

@@ -1,14 +1,17 @@
-"""`dgc`: Deep Gradient Compression, which sends one element in a thousand and corrects for momentum.
+"""`dgc`: Deep Gradient Compression, which sends one element in a thousand and corrects for
+momentum.
 
     u <- m u + g          momentum correction: accumulate the velocity instead of the gradient
     v <- v + u            accumulated and not yet sent
     send v at the k largest |v|; there v <- v - sent and u <- 0   (momentum factor masking)
 
-The density falls in stages during warm-up, while the network changes fastest. In the paper each stage lasts one epoch of about 90, with an
-exchange after every gradient step. Here more than an epoch may pass between two exchanges, so each stage is the same share of the job's
-rounds, between 1 and 10 rounds. The paper estimates the threshold on a sample, for GPUs; here it is exact. The sender's own optimiser must
-have no momentum, because u already has it.
-Source: Lin, Han, Mao, Wang, Dally, "Deep Gradient Compression", ICLR 2018 (arXiv:1712.01887), section 3 and algorithm 4.
+The density falls in stages during warm-up, while the network changes fastest. In the paper each
+stage lasts one epoch of about 90, with an exchange after every gradient step. Here more than an
+epoch may pass between two exchanges, so each stage is the same share of the job's rounds, between 1
+and 10 rounds. The paper estimates the threshold on a sample, for GPUs; here it is exact. The
+sender's own optimiser must have no momentum, because u already has it.
+Source: Lin, Han, Mao, Wang, Dally, "Deep Gradient Compression", ICLR 2018 (arXiv:1712.01887),
+section 3 and algorithm 4.
 """
 
 from __future__ import annotations
@@ -29,16 +32,28 @@ from drlctl.runtime.training.compress.interface import (
 from drlctl.runtime.training.compress.sparse import LargestK
 
 WARM_UP_DENSITIES = (0.25, 0.0625, 0.015625, 0.004)
-"""Sparsity 75 %, 93.75 %, 98.4375 % and 99.6 % in the stages before the final one. Source: Lin et al., section 3.3."""
+"""Sparsity 75 %, 93.75 %, 98.4375 % and 99.6 % in the stages before the final one.
+
+Source: Lin et al., section 3.3.
+"""
 FINAL_DENSITY = 0.001
 NUM_EPOCHS = 90
-"""Epochs of a training, one per warm-up stage. Source: Lin et al., section 4.2: 4 of 90 on ImageNet (of 164 on CIFAR-10)."""
+"""Epochs of a training, one per warm-up stage.
+
+Source: Lin et al., section 4.2: 4 of 90 on ImageNet (of 164 on CIFAR-10).
+"""
 MAX_ROUNDS_PER_STAGE = 10
-"""Limits the warm-up of jobs above 900 rounds, and of jobs that run until they are stopped. Our choice."""
+"""Limits the warm-up of jobs above 900 rounds, and of jobs that run until they are stopped.
+
+Our choice.
+"""
 
 
 class DeepGradientCompression(UpdateCompressor):
-    """Top-k of the accumulated velocity. `values` may quantise the sent values; the quantisation error stays in v."""
+    """Top-k of the accumulated velocity.
+
+    `values` may quantise the sent values; the quantisation error stays in v.
+    """
 
     def __init__(
         self,
@@ -51,15 +66,20 @@ class DeepGradientCompression(UpdateCompressor):
         self._momentum = momentum
         self._rounds_per_stage = 1
         self._stages = tuple(LargestK(each, values) for each in (*warm_up, density))
-        super().__init__(max(self._stages, key=lambda stage: stage.density))  # decodes any stage: a receiver may not know the round
+        # Decodes any stage: a receiver may not know the round.
+        super().__init__(max(self._stages, key=lambda stage: stage.density))
 
     def start(self, num_elements: int) -> CompressorState:
         """Zero velocity, nothing accumulated."""
         zeros = np.zeros(num_elements, dtype=np.float32)
         return CompressorState(num_elements=num_elements, residual=zeros, momentum=zeros)
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
-        """Compress float32 [n] at the density of `state.round_number`. Use the returned state once the message is sent.
+    def compress(
+        self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator
+    ) -> tuple[CompressedUpdate, CompressorState]:
+        """Compress float32 [n] at the density of `state.round_number`.
+
+        Use the returned state once the message is sent.
 
         Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
         """
@@ -71,13 +91,23 @@ class DeepGradientCompression(UpdateCompressor):
         compressed = operator.encode(accumulated, rng)
         velocity[operator.read_kept_mask(compressed, vector.size)] = 0.0
         accumulated -= operator.decode(compressed, vector.size)
-        after = CompressorState(num_elements=vector.size, round_number=state.round_number + 1, residual=accumulated, momentum=velocity)
+        after = CompressorState(
+            num_elements=vector.size,
+            round_number=state.round_number + 1,
+            residual=accumulated,
+            momentum=velocity,
+        )
         return compressed, after
 
     def for_rounds(self, num_rounds: int) -> DeepGradientCompression:
-        """A copy for a job of `num_rounds` rounds. Each warm-up stage lasts 1/90 of them, between 1 and `MAX_ROUNDS_PER_STAGE` rounds."""
+        """A copy for a job of `num_rounds` rounds.
+
+        Each warm-up stage lasts 1/90 of them, between 1 and `MAX_ROUNDS_PER_STAGE` rounds.
+        """
         adapted = copy.copy(self)
-        adapted._rounds_per_stage = min(max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE)
+        adapted._rounds_per_stage = min(
+            max(1, round(num_rounds / NUM_EPOCHS)), MAX_ROUNDS_PER_STAGE
+        )
         return adapted
 
     def get_stage(self, round_number: int) -> LargestK:

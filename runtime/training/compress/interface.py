@@ -1,10 +1,13 @@
 """Interfaces of compressors, the sender's state, and error feedback.
 
-    Operator           vector -> frames, stateless: quantisation, sparsification, or one inside the other
-    UpdateCompressor   an operator with state between rounds: none, its error, or the momentum as well
+    Operator           vector -> frames, stateless: quantisation, sparsification, or one inside the
+                       other
+    UpdateCompressor   an operator with state between rounds: none, its error, or the momentum as
+                       well
 
-The job gives the compressor's name, so headers contain only parameters that depend on the values. The state is returned, not changed in
-place, so that a sender whose message failed can continue from the old one.
+The job gives the compressor's name, so headers contain only parameters that depend on the values.
+The state is returned, not changed in place, so that a sender whose message failed can continue from
+the old one.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ _EMPTY = np.zeros(0, dtype=np.float32)
 
 
 class CompressorState(msgspec.Struct, frozen=True, kw_only=True):
-    """State of one sender. Arrays are float32 [num_elements], or empty if a compressor does not use them."""
+    """State of one sender.
+
+    Arrays are float32 [num_elements], or empty if a compressor does not use them.
+    """
 
     num_elements: int
     round_number: int = 0
@@ -53,14 +59,27 @@ def load_state(data: bytes) -> CompressorState:
         momentum = arrays["momentum"]
     except (SafetensorError, KeyError, ValueError, TypeError) as exc:
         raise InvalidCheckpoint(f"not a compressor state ({len(data)} bytes): {exc}") from exc
+
     for array in (residual, momentum):
-        if array.dtype != np.float32 or array.shape not in ((num_elements,), (0,)) or not np.isfinite(array).all():
+        if (
+            array.dtype != np.float32
+            or array.shape not in ((num_elements,), (0,))
+            or not np.isfinite(array).all()
+        ):
             raise InvalidCheckpoint(
-                f"compressor state: expected finite float32 [{num_elements}] or [0], got {array.dtype}{list(array.shape)}"
+                f"compressor state: expected finite float32 [{num_elements}] or [0], got"
+                f" {array.dtype}{list(array.shape)}"
             )
+
     if num_elements < 0 or round_number < 0:
-        raise InvalidCheckpoint(f"compressor state: expected counts >= 0, got {num_elements} elements and {round_number} rounds")
-    return CompressorState(num_elements=num_elements, round_number=round_number, residual=residual, momentum=momentum)
+        raise InvalidCheckpoint(
+            f"compressor state: expected counts >= 0, got {num_elements} elements and"
+            f" {round_number} rounds"
+        )
+
+    return CompressorState(
+        num_elements=num_elements, round_number=round_number, residual=residual, momentum=momentum
+    )
 
 
 class CompressedUpdate(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,16 +100,26 @@ class Operator(Protocol):
         ...
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
-        """Decode float32 [num_elements]. Raises MalformedMessage. Allocates at most a small multiple of the vector's bytes."""
+        """Decode float32 [num_elements].
+
+        Raises MalformedMessage. Allocates at most a small multiple of the vector's bytes.
+        """
         ...
 
 
 def check_update(vector: np.ndarray, state: CompressorState) -> None:
-    """Raise InvalidTensor unless the vector is finite float32 [n] with the state's number of elements."""
+    """Raise InvalidTensor unless the vector is finite float32 [n] with the state's number of
+    elements.
+    """
     if vector.dtype != np.float32 or vector.ndim != 1:
-        raise InvalidTensor(f"an update must be float32 [n], got {vector.dtype}{list(vector.shape)}")
+        raise InvalidTensor(
+            f"an update must be float32 [n], got {vector.dtype}{list(vector.shape)}"
+        )
     if vector.size != state.num_elements:
-        raise InvalidTensor(f"the state is for updates of {state.num_elements} elements, got {vector.size}; start a new one")
+        raise InvalidTensor(
+            f"the state is for updates of {state.num_elements} elements, got {vector.size}; start a"
+            " new one"
+        )
     check_finite(vector)
 
 
@@ -98,7 +127,8 @@ def check_finite(vector: np.ndarray) -> None:
     """Raise InvalidTensor for infinities and NaN, which an average would spread to every node."""
     if not np.isfinite(vector).all():
         raise InvalidTensor(
-            "an update has infinities or NaN; lower the learning rate, clip the gradients, or look for huge values in the data"
+            "an update has infinities or NaN; lower the learning rate, clip the gradients, or look"
+            " for huge values in the data"
         )
 
 
@@ -111,7 +141,9 @@ def check_received(compressed: CompressedUpdate, num_frames: int) -> None:
 def read_floats(frame: Frame, count: int) -> np.ndarray:
     """A read-only view, float32 [count], all finite. Raises MalformedMessage."""
     if len(frame) != 4 * count:
-        raise MalformedMessage(f"expected {4 * count} bytes for {count} float32 values, got {len(frame)}")
+        raise MalformedMessage(
+            f"expected {4 * count} bytes for {count} float32 values, got {len(frame)}"
+        )
     values = np.frombuffer(frame, np.float32)
     if not np.isfinite(values).all():
         raise MalformedMessage("a received update has infinities or NaN")
@@ -123,9 +155,10 @@ def read_floats(frame: Frame, count: int) -> np.ndarray:
 #
 #     error feedback    p_t = g_t + e_t,   send C(p_t),   e_{t+1} = p_t - C(p_t)
 #
-# The sum of all sent vectors plus the remaining error equals the sum of all inputs, so compression delays values and loses none. An
-# update sent in a round that fails is lost. An update that was never sent does not enter the error. If the learning rate changes, pass in
-# steps that include it; otherwise old errors are applied with the new rate.
+# The sum of all sent vectors plus the remaining error equals the sum of all inputs, so compression
+# delays values and loses none. An update sent in a round that fails is lost. An update that was
+# never sent does not enter the error. If the learning rate changes, pass in steps that include it;
+# otherwise old errors are applied with the new rate.
 # Source: Karimireddy et al., ICML 2019 (arXiv:1901.09847), algorithm 2.
 
 
@@ -142,7 +175,9 @@ class UpdateCompressor:
         """The state before the first round."""
         return CompressorState(num_elements=num_elements)
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
+    def compress(
+        self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator
+    ) -> tuple[CompressedUpdate, CompressorState]:
         """Compress float32 [n]. Use the returned state once the message is sent.
 
         Raises InvalidTensor for a dtype or shape other than the state's, infinities and NaN.
@@ -152,11 +187,16 @@ class UpdateCompressor:
         return compressed, replace(state, round_number=state.round_number + 1)
 
     def decompress(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
-        """Decode float32 [num_elements]. Raises MalformedMessage. Allocates no more than `Operator.decode`."""
+        """Decode float32 [num_elements].
+
+        Raises MalformedMessage. Allocates no more than `Operator.decode`.
+        """
         return self._operator.decode(compressed, num_elements)
 
     def for_rounds(self, num_rounds: int) -> UpdateCompressor:
-        """The same compressor with its schedule, if it has one, adapted to a job of `num_rounds` >= 1 rounds."""
+        """The same compressor with its schedule, if it has one, adapted to a job of `num_rounds` >=
+        1 rounds.
+        """
         return self
 
 
@@ -165,9 +205,13 @@ class ErrorFeedback(UpdateCompressor):
 
     def start(self, num_elements: int) -> CompressorState:
         """Zero error."""
-        return CompressorState(num_elements=num_elements, residual=np.zeros(num_elements, dtype=np.float32))
+        return CompressorState(
+            num_elements=num_elements, residual=np.zeros(num_elements, dtype=np.float32)
+        )
 
-    def compress(self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator) -> tuple[CompressedUpdate, CompressorState]:
+    def compress(
+        self, vector: np.ndarray, state: CompressorState, rng: np.random.Generator
+    ) -> tuple[CompressedUpdate, CompressorState]:
         """Compress float32 [n] plus the residual. Use the returned state once the message is sent.
 
         The new residual is the difference from the vector that the receiver will decode.

@@ -1,4 +1,5 @@
-"""Sparsifiers: send only the largest elements, or random ones, and a Rice-coded mask of their positions.
+"""Sparsifiers: send only the largest elements, or random ones, and a Rice-coded mask of their
+positions.
 
 Another operator encodes the kept values, so that sparse updates can also be quantised.
 """
@@ -10,7 +11,12 @@ import math
 import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.training.compress.interface import CompressedUpdate, Operator, check_finite, check_received
+from drlctl.runtime.training.compress.interface import (
+    CompressedUpdate,
+    Operator,
+    check_finite,
+    check_received,
+)
 from drlctl.runtime.training.compress.quantisers import Uncompressed
 from drlctl.runtime.transport.codecs.interface import AS_IS, get_parameters
 from drlctl.runtime.transport.codecs.raw import Sparse, TensorHeader
@@ -37,26 +43,39 @@ class _Sparsifier:
         check_received(compressed, self.num_frames)
         num_kept = get_parameters(compressed.header, Sparse).num_kept
         if num_kept > self.count_kept(num_elements):
-            raise MalformedMessage(f"expected at most {self.count_kept(num_elements)} of {num_elements} elements, got {num_kept}")
-        values = self._values.decode(CompressedUpdate(header=AS_IS, frames=compressed.frames[1:]), num_kept)
+            raise MalformedMessage(
+                f"expected at most {self.count_kept(num_elements)} of {num_elements} elements, got"
+                f" {num_kept}"
+            )
+
+        values = self._values.decode(
+            CompressedUpdate(header=AS_IS, frames=compressed.frames[1:]), num_kept
+        )
         dense = np.zeros(num_elements, dtype=np.float32)
         dense[read_mask(compressed.frames[0], num_kept, num_elements)] = values
         return dense
 
     def read_kept_mask(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """bool [num_elements]: the elements that were sent."""
-        return read_mask(compressed.frames[0], get_parameters(compressed.header, Sparse).num_kept, num_elements)
+        return read_mask(
+            compressed.frames[0], get_parameters(compressed.header, Sparse).num_kept, num_elements
+        )
 
-    def _write(self, mask: np.ndarray, values: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
+    def _write(
+        self, mask: np.ndarray, values: np.ndarray, rng: np.random.Generator
+    ) -> CompressedUpdate:
         inner = self._values.encode(values, rng)
         header = TensorHeader(parameters=Sparse(num_kept=values.size))
         return CompressedUpdate(header=header, frames=(write_mask(mask), *inner.frames))
 
 
 class LargestK(_Sparsifier):
-    """Top-k: the k largest magnitudes, a contraction: ||C(v) - v||^2 <= (1 - k/n) ||v||^2. Zeros are never sent.
+    """Top-k: the k largest magnitudes, a contraction: ||C(v) - v||^2 <= (1 - k/n) ||v||^2.
 
-    Source: Stich, Cordonnier, Jaggi, "Sparsified SGD with Memory", NeurIPS 2018 (arXiv:1809.07599), definition 2.1.
+    Zeros are never sent.
+
+    Source: Stich, Cordonnier, Jaggi, "Sparsified SGD with Memory", NeurIPS 2018 (arXiv:1809.07599),
+    definition 2.1.
     """
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
@@ -66,14 +85,20 @@ class LargestK(_Sparsifier):
 
 
 class RandomK(_Sparsifier):
-    """k elements drawn without replacement and multiplied by n/k: unbiased, variance (n/k - 1) ||v||^2.
+    """k elements drawn without replacement and multiplied by n/k: unbiased, variance (n/k - 1)
+    ||v||^2.
 
-    Sends the indices instead of the seed, because numpy does not guarantee the same draws in every version.
-    Source: Stich et al. 2018 (see LargestK), definition 2.1; Wangni et al., NeurIPS 2018 (arXiv:1710.09854), for the scaling.
+    Sends the indices instead of the seed, because numpy does not guarantee the same draws in every
+    version.
+    Source: Stich et al. 2018 (see LargestK), definition 2.1; Wangni et al., NeurIPS 2018
+    (arXiv:1710.09854), for the scaling.
     """
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
-        """Encode k random elements, scaled by n/k. Raises InvalidTensor if a scaled value exceeds float32."""
+        """Encode k random elements, scaled by n/k.
+
+        Raises InvalidTensor if a scaled value exceeds float32.
+        """
         kept = self.count_kept(vector.size)
         mask = np.zeros(vector.size, dtype=np.bool_)
         mask[rng.choice(vector.size, kept, replace=False, shuffle=False)] = True

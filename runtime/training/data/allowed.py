@@ -7,7 +7,10 @@ DATASET = "dataset:"
 
 
 class AllowedDataset(str):
-    """`dataset:package.module:factory` from the operator. No message and no file decodes to this type, so neither can name code."""
+    """`dataset:package.module:factory` from the operator.
+
+    No message and no file decodes to this type, so neither can name code.
+    """
 
     __slots__ = ()
 

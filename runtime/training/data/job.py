@@ -1,7 +1,7 @@
 """Load the data set of a training job and partition it among clients.
 
-Every node reads its own disk and computes the same partition. Each client uses only its part, also if all nodes run on one host.
-With the partition `own`, a client's disk has only its part.
+Every node reads its own disk and computes the same partition. Each client uses only its part, also
+if all nodes run on one host. With the partition `own`, a client's disk has only its part.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     train: Examples
     """The clients' examples."""
     test: Examples
-    """The test split. With a client's own data, these are the examples that the client holds back."""
+    """The test split.
+
+    With a client's own data, these are the examples that the client holds back.
+    """
     partition: Partition
     """Empty for a client's own data."""
 
@@ -31,12 +34,16 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
         if not self.partition:
             return self.train
         if not 0 <= client < len(self.partition):
-            raise InvalidConfig(f"client {client} does not exist; the data are divided among clients 0..{len(self.partition) - 1}")
+            raise InvalidConfig(
+                f"client {client} does not exist; the data are divided among clients"
+                f" 0..{len(self.partition) - 1}"
+            )
         return self.train.select_rows(self.partition[client])
 
 
 def load_job_data(job: FitJob) -> JobData:
-    """Load the examples with the preprocessing of the job's model, and divide them among its clients.
+    """Load the examples with the preprocessing of the job's model, and divide them among its
+    clients.
 
     Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition.
     """
@@ -45,11 +52,17 @@ def load_job_data(job: FitJob) -> JobData:
     if spec.is_own:
         return JobData(train=train, test=test, partition=())
     if not len(test.labels):
-        raise InvalidConfig(f"{spec.source} has {len(train.labels)} examples, and none is held back; add some, or raise data.held_back")
+        raise InvalidConfig(
+            f"{spec.source} has {len(train.labels)} examples, and none is held back; add some, or"
+            " raise data.held_back"
+        )
+
     partition = _divide(train.labels, spec)
     if spec.examples_per_client:
         rng = np.random.default_rng([spec.seed, 1])
-        partition = tuple(np.sort(rng.permutation(part)[: spec.examples_per_client]) for part in partition)
+        partition = tuple(
+            np.sort(rng.permutation(part)[: spec.examples_per_client]) for part in partition
+        )
     return JobData(train=train, test=test, partition=partition)
 
 

@@ -1,1 +1,3 @@
-"""Federated and hierarchical learning: clients train, and edges and the server aggregate their updates."""
+"""Federated and hierarchical learning: clients train, and edges and the server aggregate their
+updates.
+"""

@@ -1,4 +1,6 @@
-"""The client in federated learning: takes local steps on its own data in each round, and replies with the update."""
+"""The client in federated learning: takes local steps on its own data in each round, and replies
+with the update.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +34,16 @@ class FederatedClient:
         if not order.copy:
             self._weights = call.payload
             self.job_view.begin(order, node.now_s)
-        done = await node.compute(LocalSteps(order=order, weights=self._weights, sent_round=node.sent_round))
+
+        done = await node.compute(
+            LocalSteps(order=order, weights=self._weights, sent_round=node.sent_round)
+        )
         self.job_view.advance(order.round, order.tau)
         node.base_digest = done.base_digest
         if header := done.contribution.header:
-            header.metrics.update(compute_s=done.compute_s, joules=node.ports.take_joules(done.compute_s))
+            header.metrics.update(
+                compute_s=done.compute_s, joules=node.ports.take_joules(done.compute_s)
+            )
             if self.latencies_s:
                 header.metrics["serving_s"] = float(np.percentile(self.latencies_s, 95))
                 self.latencies_s.clear()

@@ -1,8 +1,11 @@
-"""The edge in hierarchical federated learning: answers each round of the cloud with `edge_rounds` rounds of its own devices.
+"""The edge in hierarchical federated learning: answers each round of the cloud with `edge_rounds`
+rounds of its own devices.
 
-The time until the cloud's deadline is divided among the remaining steps, so that a silent device does not make the edge miss it.
+The time until the cloud's deadline is divided among the remaining steps, so that a silent device
+does not make the edge miss it.
 
-Source: Liu et al., "Client-Edge-Cloud Hierarchical Federated Learning", ICC 2020, algorithm 1 (HierFAVG).
+Source: Liu et al., "Client-Edge-Cloud Hierarchical Federated Learning", ICC 2020, algorithm 1
+(HierFAVG).
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ ATTEMPTS_PER_ROUND = 1 << 20
 
 
 async def run_edge(node: JobNode) -> None:
-    """Join the cloud once a quorum of devices has joined, and the others have had a moment to do so."""
+    """Join the cloud once a quorum of devices has joined, and the others have had a moment to do
+    so.
+    """
     cohort = Cohort(node)
     node.answers_for = ()
     await wait_until(lambda: len(node.members) >= cohort.quorum)
@@ -47,7 +52,8 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
     node.reset_counters()
     while len(measured) < job.edge_rounds:
         number = order.round * ATTEMPTS_PER_ROUND + len(measured) + num_failed
-        inner = replace(order, round=number, scoring="no" if measured else order.scoring)  # devices score only the cloud's weights
+        # Devices score only the cloud's weights.
+        inner = replace(order, round=number, scoring="no" if measured else order.scoring)
         num_shares = job.edge_rounds - len(measured) + 1  # one for the reply to the cloud
         attempt = FederatedRound(cohort, inner, weights, (call.until_s - node.now_s) / num_shares)
         await attempt.collect()
@@ -59,6 +65,7 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
             return Parcel(reply, pack_counts(attempt.counts))
         if not order.trains:
             return Parcel(Contribution(scores=scores))
+
         try:
             weights = (await attempt.aggregate()).weights
         except RoundFailed as exc:
@@ -67,17 +74,31 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
                 raise RoundFailed(f"{num_failed} rounds of its devices failed: {exc}") from exc
         else:
             measured.append(attempt.measure())
-            left_out |= {name: SILENT for name in attempt.drawn if name not in attempt.updates} | attempt.left_out
+            left_out |= {
+                name: SILENT for name in attempt.drawn if name not in attempt.updates
+            } | attempt.left_out
+
     num_examples = sum(update.header.num_examples for update in attempt.weigh_updates())
     header = UpdateHeader(
         client=call.client,
         round=order.round,
         num_examples=min(num_examples, int(MAX_MEASURED)),
         num_local_steps=order.tau * job.edge_rounds,
-        metrics=chain_metrics(measured) | {"uplink_up_bytes": node.up_bytes.total(), "uplink_down_bytes": node.down_bytes.total()},
+        metrics=chain_metrics(measured)
+        | {"uplink_up_bytes": node.up_bytes.total(), "uplink_down_bytes": node.down_bytes.total()},
     )
-    done = await node.compute(Encode(weights=weights, start=first, round=order.round, sent_round=node.sent_round))
-    return Parcel(Contribution(header=header, parameters=done.parameters, scores=scores, left_out=shorten_reasons(left_out)), done.payload)
+    done = await node.compute(
+        Encode(weights=weights, start=first, round=order.round, sent_round=node.sent_round)
+    )
+    return Parcel(
+        Contribution(
+            header=header,
+            parameters=done.parameters,
+            scores=scores,
+            left_out=shorten_reasons(left_out),
+        ),
+        done.payload,
+    )
 
 
 def _read_weights(cohort: Cohort, call: Invocation) -> np.ndarray:
@@ -88,5 +109,7 @@ def _read_weights(cohort: Cohort, call: Invocation) -> np.ndarray:
     if len(vectors) > 1:
         cohort.set_base(vectors[1])
     if cohort.node.job.clients_need_base and cohort.base is None:
-        raise RoundFailed("the edge has not received the pretrained network yet; the next round includes it")
+        raise RoundFailed(
+            "the edge has not received the pretrained network yet; the next round includes it"
+        )
     return vectors[0]

@@ -1,8 +1,9 @@
 """A client's view of its training job: features for decisions about requests on the same node.
 
-A device may train as a federated client while it serves inference requests. Its policy then observes the job as a `JobView`.
-With a request's decision, the policy may also choose tau, the local steps per round. `tau_due` tells it when to do so.
-`FederatedClient` calls `begin` and `advance` as its rounds go on. `decide` only notes that the policy has chosen a tau.
+A device may train as a federated client while it serves inference requests. Its policy then
+observes the job as a `JobView`. With a request's decision, the policy may also choose tau, the
+local steps per round. `tau_due` tells it when to do so. `FederatedClient` calls `begin` and
+`advance` as its rounds go on. `decide` only notes that the policy has chosen a tau.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from __future__ import annotations
 from drlctl.runtime.messages import JobView, Round
 
 TAU_VALID_S = 1.0
-"""A decision on tau is due in every round, and again after this time, so that the next round's tau fits the current link and load."""
+"""A decision on tau is due in every round, and again after this time, so that the next round's tau
+fits the current link and load.
+"""
 
 
 class ClientJobView:
@@ -21,15 +24,27 @@ class ClientJobView:
         self._arrived_at_s = self._last_round_s = self._loss_drop = 0.0
         self._num_steps = 0
         self._decided_after = -1
-        """Number of rounds that were finished when the policy last chose tau; -1 before its first choice."""
+        """Number of rounds that were finished when the policy last chose tau.
+
+        It is -1 before its first choice.
+        """
         self._decided_at_s = 0.0
 
     def begin(self, message: Round, at_s: float) -> None:
-        """A round's weights have arrived. If it repeats a failed round, the weights are the same, and the last round's figures are kept."""
+        """A round's weights have arrived.
+
+        If it repeats a failed round, the weights are the same, and the last round's figures are
+        kept.
+        """
         last = self._round
         if last is not None and message.num_rounds > last.num_rounds:
             self._last_round_s = max(0.0, at_s - self._arrived_at_s)
-            self._loss_drop = last.loss - message.loss if last.loss is not None and message.loss is not None else 0.0
+            self._loss_drop = (
+                last.loss - message.loss
+                if last.loss is not None and message.loss is not None
+                else 0.0
+            )
+
         self._round = message
         self._arrived_at_s = at_s
         self._num_steps = 0
@@ -62,5 +77,6 @@ class ClientJobView:
             loss_drop=self._loss_drop,
             drift=self._round.drift or 0.0,
             outstanding_bytes=outstanding_bytes,
-            tau_due=self._round.num_rounds > self._decided_after or at_s - self._decided_at_s >= TAU_VALID_S,
+            tau_due=self._round.num_rounds > self._decided_after
+            or at_s - self._decided_at_s >= TAU_VALID_S,
         )

@@ -1,23 +1,31 @@
-"""One round of federated learning, from top to bottom. The server runs it, and so does each edge of a hierarchical job.
+"""One round of federated learning, from top to bottom.
+
+The server runs it, and so does each edge of a hierarchical job.
 
     1. `Cohort.sample`   draws the round's clients
-    2. `collect`         sends each the weights; it takes tau local steps, and replies with its update, which is decoded and checked
-    3. `aggregate`       combines the updates into new weights, if they are a quorum; otherwise it raises RoundFailed
+    2. `collect`         sends each the weights; it takes tau local steps, and replies with its
+                         update, which is decoded and checked
+    3. `aggregate`       combines the updates into new weights, if they are a quorum; otherwise it
+                         raises RoundFailed
 
 `JobLoop` (common/loop.py), or the edge, repeats a failed round with a new `FederatedRound`.
 `node.clients` names all clients of the job here, and `node.members` has those that have joined.
 
-By default, `collect` waits for all clients or the deadline. With `stragglers`, it does without the s slowest of n clients:
+By default, `collect` waits for all clients or the deadline. With `stragglers`, it does without the
+s slowest of n clients:
 
     leave_out   It ends at n - s updates. The data of the others are missing in this round.
-    coded       It ends at n - s updates too. Each client holds s + 1 parts of the data and sends one combination of their updates,
-                so any n - s replies give the exact sum.
-    backup      Each client holds the data of the next s clients too. When it has replied, it is asked for their updates if these are
-                still missing. The round ends with one update for each part, whoever has computed it.
+    coded       It ends at n - s updates too. Each client holds s + 1 parts of the data and sends
+                one combination of their updates, so any n - s replies give the exact sum.
+    backup      Each client holds the data of the next s clients too. When it has replied, it is
+                asked for their updates if these are still missing. The round ends with one update
+                for each part, whoever has computed it.
 
-In a job on the clients' own data, a quorum does not wait for clients that are offline or have stalled (common/reply_times.py).
+In a job on the clients' own data, a quorum does not wait for clients that are offline or have
+stalled (common/reply_times.py).
 
-A straggler stops training at the deadline or at its next call, and a late update is refused. `node.call` hides lost and repeated messages.
+A straggler stops training at the deadline or at its next call, and a late update is refused.
+`node.call` hides lost and repeated messages.
 """
 
 from __future__ import annotations
@@ -31,11 +39,21 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import MIN_HIDDEN, Contribution, Round, Scores
-from drlctl.runtime.training.aggregation.update import Update, cap_claimed_examples, find_defect, has_sound_metrics, pool_metrics
+from drlctl.runtime.training.aggregation.update import (
+    Update,
+    cap_claimed_examples,
+    find_defect,
+    has_sound_metrics,
+    pool_metrics,
+)
 from drlctl.runtime.training.common.calls import STALLED, JobNode, Parcel
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.sampling import count_drawn, sample_uniformly
-from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores, unpack_counts
+from drlctl.runtime.training.federated.scores import (
+    add_device_scores,
+    add_edge_scores,
+    unpack_counts,
+)
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode
 from drlctl.runtime.training.transfer.base_model import hash_vector
 from drlctl.runtime.transport.codecs.payload import Payload
@@ -71,12 +89,17 @@ class Cohort:
         return responsive + others[:num_lacking]
 
     def sample(self, order: Round) -> Sequence[str]:
-        """Draw from the candidates, anew for each attempt. A round that only evaluates goes to all."""
+        """Draw from the candidates, anew for each attempt.
+
+        A round that only evaluates goes to all.
+        """
         job = self.node.job
         joined = self.list_candidates() if order.trains else list(self.node.members)
         self._attempts[order.num_rounds] += 1
         # Every node has the job's seed, but differential privacy assumes that the sample is secret.
-        seed = None if job.privacy else [job.seed, order.num_rounds, self._attempts[order.num_rounds]]
+        seed = (
+            None if job.privacy else [job.seed, order.num_rounds, self._attempts[order.num_rounds]]
+        )
         count = min(self._num_wanted, len(joined)) if order.trains else len(joined)
         return sample_uniformly(joined, count, np.random.default_rng(seed))
 
@@ -92,7 +115,14 @@ class Cohort:
 class FederatedRound:
     """One attempt at a round, from weights float32 [P]."""
 
-    def __init__(self, cohort: Cohort, order: Round, weights: np.ndarray, within_s: float, drawn: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        cohort: Cohort,
+        order: Round,
+        weights: np.ndarray,
+        within_s: float,
+        drawn: Sequence[str] = (),
+    ) -> None:
         node = cohort.node
         self.node = node
         self.order = order
@@ -100,10 +130,14 @@ class FederatedRound:
         self.quorum = cohort.count_quorum(len(self.drawn))
         self.updates: dict[str, Update] = {}
         """The accepted updates by the owner of their data, in the order of arrival."""
-        self.left_out = {name: "it has not joined" for name in node.clients if name not in node.members}
+        self.left_out = {
+            name: "it has not joined" for name in node.clients if name not in node.members
+        }
         """Client -> why it has no update, unless it was just silent."""
         self.scores = Scores()
-        """How well the round's weights do on the clients' held-back examples, if the order asks for that."""
+        """How well the round's weights do on the clients' held-back examples, if the order asks for
+        that.
+        """
         self.counts: dict[str, np.ndarray] = {}
         """Device -> its outcomes for each class, int64 [C, 4], if the order compares versions."""
         self._replied_edges: set[str] = set()
@@ -114,7 +148,10 @@ class FederatedRound:
         self._until_s = node.now_s + within_s
 
     def narrow(self, clients: Sequence[str]) -> None:
-        """Call only these clients, as one step of a custom strategy. The others count towards the quorum while they are online."""
+        """Call only these clients, as one step of a custom strategy.
+
+        The others count towards the quorum while they are online.
+        """
         self.drawn = clients
 
     @property
@@ -136,19 +173,29 @@ class FederatedRound:
         return await self.node.compute(self._plan_aggregation())
 
     async def _train(self, orders: Mapping[str, Round]) -> None:
-        """Call all clients concurrently. Errors go into `left_out`, and pending calls are cancelled once `_is_enough`."""
+        """Call all clients concurrently.
+
+        Errors go into `left_out`, and pending calls are cancelled once `_is_enough`.
+        """
         calls = {name: self._train_client(name, order) for name, order in orders.items()}
         await self.node.gather(calls, self.left_out, self._is_enough)
         self._ended_at_s = self.node.now_s
         self.left_out |= dict.fromkeys(self.node.list_stalled(self.drawn), STALLED)
 
     def _is_enough(self, pending: set[str]) -> bool:
-        """Whether the round ends without the pending clients: they are tolerated stragglers, offline, or have stalled."""
+        """Whether the round ends without the pending clients: they are tolerated stragglers,
+        offline, or have stalled.
+        """
         job = self.node.job
-        if job.stragglers and len(self.updates) >= job.stragglers.count_needed(len(self.node.clients)):
+        if job.stragglers and len(self.updates) >= job.stragglers.count_needed(
+            len(self.node.clients)
+        ):
             return True
-        if not job.data.is_own:  # only devices that bring their own data are expected to come and go
+
+        # Only devices that bring their own data are expected to come and go.
+        if not job.data.is_own:
             return False
+
         undrawn = self.node.members.keys() - self.drawn  # another attempt or step can call these
         num_possible = len(self.updates) + sum(map(self.node.is_responsive, undrawn))
         can_succeed = num_possible >= self.quorum or not self.order.trains
@@ -205,12 +252,17 @@ class FederatedRound:
             self.counts[name] = np.array(scores.by_class, np.int64)
 
     async def _decode(self, reply: Contribution, payload: Payload) -> Update:
-        """Decompress and check an update. One that has arrived in time counts, however long this takes. Raises RoundFailed."""
+        """Decompress and check an update.
+
+        One that has arrived in time counts, however long this takes. Raises RoundFailed.
+        """
         try:
             update = (await self.node.compute(Decode(contribution=reply, payload=payload))).update
             if not has_sound_metrics(update.header.metrics):
                 raise RoundFailed("its loss or measurements are impossible")
-            if not self.node.job.secure_aggregation and (defect := find_defect(update.delta, self._weights.size)):
+            if not self.node.job.secure_aggregation and (
+                defect := find_defect(update.delta, self._weights.size)
+            ):
                 raise RoundFailed(defect)
         except RoundFailed as exc:
             self.node.refused["invalid"] += 1
@@ -218,27 +270,47 @@ class FederatedRound:
         return update if self.order.compare else replace(update, estimate=None)
 
     def weigh_updates(self) -> tuple[Update, ...]:
-        """The updates, sorted by name. Their headers get the names that were called, and credible numbers of examples and steps."""
+        """The updates, sorted by name.
+
+        Their headers get the names that were called, and credible numbers of examples and steps.
+        """
         job = self.node.job
         tau = self.order.tau
         claims = {name: update.header.num_examples for name, update in self.updates.items()}
         counts = cap_claimed_examples(claims, job.max_claim)
         weighed = []
         for name, update in sorted(self.updates.items()):
-            num_steps = tau * job.edge_rounds if self._cohort.has_edges else job.local.count_steps(tau, counts[name])
-            header = replace(update.header, client=name, num_examples=counts[name], num_local_steps=num_steps)
+            num_steps = (
+                tau * job.edge_rounds
+                if self._cohort.has_edges
+                else job.local.count_steps(tau, counts[name])
+            )
+            header = replace(
+                update.header, client=name, num_examples=counts[name], num_local_steps=num_steps
+            )
             weighed.append(replace(update, header=header))
         return tuple(weighed)
 
     def _plan_aggregation(self) -> Aggregate:
         require_quorum(len(self.updates), self.quorum, self.left_out)
         code_rows = tuple(map(self.node.clients.index, sorted(self.updates)))
-        return Aggregate(weights=self._weights, updates=self.weigh_updates(), sampled=self._sampled, code_rows=code_rows)
+        return Aggregate(
+            weights=self._weights,
+            updates=self.weigh_updates(),
+            sampled=self._sampled,
+            code_rows=code_rows,
+        )
 
     def measure(self) -> dict[str, float]:
-        """The metrics of a round with updates. Compute and transfer times are those of the last client to reply, within the round's."""
+        """The metrics of a round with updates.
+
+        Compute and transfer times are those of the last client to reply, within the round's.
+        """
         *_, slowest = self.updates.values()
-        metrics = pool_metrics([update.header for update in self.weigh_updates()], self.node.job.architecture != "federated")
+        metrics = pool_metrics(
+            [update.header for update in self.weigh_updates()],
+            self.node.job.architecture != "federated",
+        )
         rest_s = metrics["lasted_s"] = self._ended_at_s - self._began_at_s
         for name in ("compute_s", "transfer_s"):
             metrics[name] = min(slowest.header.metrics.get(name, 0.0), rest_s)
@@ -250,5 +322,10 @@ def require_quorum(num_updates: int, quorum: int, left_out: Mapping[str, str]) -
     """Raise RoundFailed with the clients' reasons, if there are too few updates."""
     if num_updates < quorum:
         raise RoundFailed(
-            "; ".join([f"no quorum: expected {quorum} updates in time, got {num_updates}", *map(": ".join, left_out.items())])
+            "; ".join(
+                [
+                    f"no quorum: expected {quorum} updates in time, got {num_updates}",
+                    *map(": ".join, left_out.items()),
+                ]
+            )
         )

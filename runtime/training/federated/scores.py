@@ -16,11 +16,15 @@ MAX_EXAMPLES = 1 << 32
 
 
 def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:
-    """Return (accuracy, mean loss) over the examples of all tallies, or (None, None) if there are no examples."""
+    """Return (accuracy, mean loss) over the examples of all tallies, or (None, None) if there are
+    no examples.
+    """
     total = sum(tally.num_examples for tally in tallies)
     if not total:
         return None, None
-    return sum(tally.num_right for tally in tallies) / total, math.fsum(tally.loss * (tally.num_examples / total) for tally in tallies)
+    return sum(tally.num_right for tally in tallies) / total, math.fsum(
+        tally.loss * (tally.num_examples / total) for tally in tallies
+    )
 
 
 def add_device_scores(total: Scores, scores: Scores | None, job: FitJob, name: str) -> None:
@@ -38,11 +42,22 @@ def add_device_scores(total: Scores, scores: Scores | None, job: FitJob, name: s
 
 
 def add_edge_scores(total: Scores, scores: Scores | None, data: DataSpec) -> None:
-    """Add the scores of an edge's devices to `total`. The server does not know their names, so it limits their number."""
-    if scores is None or len({*total.tallies, *total.by_client, *scores.tallies, *scores.by_client}) > data.num_clients:
+    """Add the scores of an edge's devices to `total`.
+
+    The server does not know their names, so it limits their number.
+    """
+    if (
+        scores is None
+        or len({*total.tallies, *total.by_client, *scores.tallies, *scores.by_client})
+        > data.num_clients
+    ):
         return
-    if any(sum(row) >= MAX_EXAMPLES * data.num_clients for row in (*scores.by_class, *scores.by_client.values())):
+    if any(
+        sum(row) >= MAX_EXAMPLES * data.num_clients
+        for row in (*scores.by_class, *scores.by_client.values())
+    ):
         return
+
     total.tallies = scores.tallies | total.tallies
     total.by_client = scores.by_client | total.by_client
     if len(scores.by_class) == len(data.classes):

@@ -1,8 +1,9 @@
 """The server of federated, hierarchical and split jobs. rounds.py has the round itself.
 
-If clients have their own data, they also evaluate: they score each round's weights before they train, so a record is complete one round
-later. Where the job waits for the evaluation, an extra round asks only for scores. A final round carries the job's initial weights, so
-that each client, even one that joined late, compares the old and the new version on the same examples.
+If clients have their own data, they also evaluate: they score each round's weights before they
+train, so a record is complete one round later. Where the job waits for the evaluation, an extra
+round asks only for scores. A final round carries the job's initial weights, so that each client,
+even one that joined late, compares the old and the new version on the same examples.
 """
 
 from __future__ import annotations
@@ -40,11 +41,13 @@ class FederatedServer(JobLoop):
         self.node.reset_counters()
         if self.job.data.is_own and (self.is_evaluating or not self.num_rounds):
             order = replace(order, scoring="first")
+
         attempt = self._kind(self.cohort, order, self.weights, self.job.round_deadline_s)
         try:
             await attempt.collect()
         finally:
             self._scores = attempt.scores
+
         if self.job.data.is_own and not self.num_rounds:
             _, self.initial_loss = pool_tallies(attempt.scores.tallies.values())
         await wait_until(lambda: not self.is_evaluating)
@@ -70,6 +73,7 @@ class FederatedServer(JobLoop):
         else:
             earlier = self._scores
             await wait_until(lambda: self._scores is not earlier)
+
         tallies = self._scores.tallies
         accuracy, loss = pool_tallies(tallies.values())
         if self.is_last(accuracy) and (first := self.node.prepared.first_weights) is not None:
@@ -81,9 +85,12 @@ class FederatedServer(JobLoop):
     async def score(self, scoring: Scoring, weights: np.ndarray) -> FederatedRound:
         """Run a round without training, and return it with the scores that have arrived.
 
-        A failed one is not repeated, because two secure sums over different clients would reveal their difference.
+        A failed one is not repeated, because two secure sums over different clients would reveal
+        their difference.
         """
-        attempt = self._kind(self.cohort, self.make_order(scoring=scoring), weights, self.job.round_deadline_s)
+        attempt = self._kind(
+            self.cohort, self.make_order(scoring=scoring), weights, self.job.round_deadline_s
+        )
         with suppress(RoundFailed):
             await attempt.collect()
         return attempt

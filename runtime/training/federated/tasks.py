@@ -1,7 +1,8 @@
 """The work that federated learning gives to a node's training thread, and its results.
 
-Clients get `LocalSteps`. A node that aggregates gets `Decode` for each contribution, which is a client's encoded update, and then
-`Aggregate`. Weights are float32 [P], where P is the number of values that the job exchanges.
+Clients get `LocalSteps`. A node that aggregates gets `Decode` for each contribution, which is a
+client's encoded update, and then `Aggregate`. Weights are float32 [P], where P is the number of
+values that the job exchanges.
 """
 
 from __future__ import annotations
@@ -24,9 +25,13 @@ class LocalSteps(Computation["LocalDone"], frozen=True, kw_only=True):
 
     order: Round
     weights: Payload
-    """The weights as one tensor, followed by a second tensor if the frozen base model is sent too."""
+    """The weights as one tensor, followed by a second tensor if the frozen base model is sent too.
+    """
     sent_round: int
-    """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
+    """Round of the last update that was sent, -1 for none.
+
+    Compressor state of later updates is discarded.
+    """
 
 
 class LocalDone(TrainingResult, frozen=True, kw_only=True):
@@ -81,11 +86,17 @@ class Aggregated(TrainingResult, frozen=True, kw_only=True):
     air: AirCost | None = None
     masking: MaskingCost | None = None
     outcomes: list[Outcomes] = msgspec.field(default_factory=list)
-    """With secure aggregation: the Outcomes of each class over all clients. Zeros unless the scoring is "compare"."""
+    """With secure aggregation: the Outcomes of each class over all clients.
+
+    Zeros unless the scoring is "compare".
+    """
 
 
 class Encode(Computation["EncodedUpdate"], frozen=True, kw_only=True):
-    """At an edge: encode the difference of `weights` from `start` as its own update. `sent_round` is as in LocalSteps."""
+    """At an edge: encode the difference of `weights` from `start` as its own update.
+
+    `sent_round` is as in LocalSteps.
+    """
 
     weights: np.ndarray
     start: np.ndarray
@@ -101,7 +112,9 @@ class EncodedUpdate(TrainingResult, frozen=True, kw_only=True):
 
 
 class RunStrategy(Computation["StrategyStep"], frozen=True, kw_only=True):
-    """Begin a round of a custom strategy with the weights and clients in `start`, or resume it with `updates`."""
+    """Begin a round of a custom strategy with the weights and clients in `start`, or resume it with
+    `updates`.
+    """
 
     start: tuple[np.ndarray, Sequence[str]] | None = None
     updates: tuple[Update, ...] | None = None

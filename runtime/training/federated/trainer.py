@@ -1,11 +1,13 @@
-"""The trainer of a client in a federated job: local steps, and accuracy on the examples that it holds back.
+"""The trainer of a client in a federated job: local steps, and accuracy on the examples that it
+holds back.
 
-In a round, `local_steps` loads the frozen base model if it was sent, scores the weights if asked to, trains, and encodes the update.
-`MaskingTrainer` and `RedundantTrainer` override single steps.
+In a round, `local_steps` loads the frozen base model if it was sent, scores the weights if asked
+to, trains, and encodes the update. `MaskingTrainer` and `RedundantTrainer` override single steps.
 
-The base is the frozen part of a pretrained network. If only the head is trained, the base may compute each example once, as `Features`.
-Two things are called compare. `order.compare` asks for the estimates of adaptive tau. The scoring "compare" ends a job: the client takes
-no steps, and compares the job's first weights with its last ones.
+The base is the frozen part of a pretrained network. If only the head is trained, the base may
+compute each example once, as `Features`. Two things are called compare. `order.compare` asks for
+the estimates of adaptive tau. The scoring "compare" ends a job: the client takes no steps, and
+compares the job's first weights with its last ones.
 """
 
 from __future__ import annotations
@@ -25,7 +27,12 @@ from drlctl.runtime.messages import Contribution, Round, Scores, Tally, UpdateHe
 from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, make_client_spec
-from drlctl.runtime.training.common.network import compute_logits, count_outcomes, make_job_network, score_logits
+from drlctl.runtime.training.common.network import (
+    compute_logits,
+    count_outcomes,
+    make_job_network,
+    score_logits,
+)
 from drlctl.runtime.training.common.tasks import EVALUATION, AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.data.labelled import describe_left_out
@@ -54,31 +61,50 @@ class ClientTrainer:
         train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.select_rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
-        """Number of rounds -> the logits of the held-back examples, only for the weights that were measured last."""
+        """Number of rounds -> the logits of the held-back examples, only for the weights that were
+        measured last.
+        """
         self._features: list[Features] = []
-        # With copies, the client also trains on the parts of other clients, for which it stores no features.
+
+        # With copies, the client also trains on the parts of other clients, for which it stores no
+        # features.
         has_copies = job.stragglers is not None and job.stragglers.copies
         if not has_copies and (head := find_separable_head(job, network, train)) is not None:
-            self._features = [Features(network, head, examples) for examples in (train, self._held_back)]
+            self._features = [
+                Features(network, head, examples) for examples in (train, self._held_back)
+            ]
             train, self._held_back = (features.examples for features in self._features)
             network = head
+
         self._network = network
-        """The module that local steps train: the whole network, or only its head on stored features."""
-        self._codec = UpdateCodec(job, flat.count_elements(network), flat.count_trainable(network), derive_codec_seed(prepare))
+        """The module that local steps train: the whole network, or only its head on stored
+        features.
+        """
+        self._codec = UpdateCodec(
+            job,
+            flat.count_elements(network),
+            flat.count_trainable(network),
+            derive_codec_seed(prepare),
+        )
         self._local = self._make_local(train, prepare.client)
         if self._folder is not None:
             self._restore(self._folder)
+
         self.prepared = Prepared(
             num_parameters=flat.count_elements(network),
             num_examples=self._local.num_examples,
             base_digest=self._base.digest,
             num_held_back=len(self._held_back.labels),
-            classes=np.packbits(np.isin(range(len(job.data.classes)), train.labels)).tobytes() if job.data.is_own else b"",
+            classes=np.packbits(np.isin(range(len(job.data.classes)), train.labels)).tobytes()
+            if job.data.is_own
+            else b"",
             left_out=describe_left_out(job.data, job.model_facts) if job.data.is_own else [],
         )
 
     def _make_local(self, examples: Examples, part: int) -> LocalTrainer:
-        return LocalTrainer(self._network, examples, make_client_spec(self._job, part), self._hardware)
+        return LocalTrainer(
+            self._network, examples, make_client_spec(self._job, part), self._hardware
+        )
 
     def _restore(self, folder: Path) -> None:
         self._codec.restore(folder)
@@ -87,25 +113,35 @@ class ClientTrainer:
         self._base.restore(folder)
 
     def time_step(self) -> float | None:
-        """Duration of a local step, measured without changing the weights; None while the base is missing."""
+        """Duration of a local step, measured without changing the weights.
+
+        The result is None while the base is missing.
+        """
         if self._base.lacks_base:
             return None
         return self._local.time_step()
 
     def local_steps(self, task: LocalSteps) -> LocalDone:
-        """Train, encode the update, and save the state. Raises the errors of `LocalTrainer.run` and compressors, and OSError."""
+        """Train, encode the update, and save the state.
+
+        Raises the errors of `LocalTrainer.run` and compressors, and OSError.
+        """
         order = task.order
         weights, *base = unpack(task.weights).tensors
         self._use_base(base)
         after_batch = partial(self._after_step, EVALUATION)
         for features in self._features:
             features.compute(self._base.digest, after_batch)
+
         if order.scoring == "compare":
             return self._report_outcomes(self._compare(weights, order, after_batch), order)
         tally = self._tally(weights, order, after_batch) if order.scoring != "no" else None
         scores = Scores({self._node: tally}) if tally else None
         if order.scoring == "only":
-            return LocalDone(contribution=Contribution(scores=scores), base_digest=self._base.digest)
+            return LocalDone(
+                contribution=Contribution(scores=scores), base_digest=self._base.digest
+            )
+
         began_s = time.perf_counter()
         result = self._train(weights, order)
         compute_s = time.perf_counter() - began_s
@@ -114,9 +150,12 @@ class ClientTrainer:
         written = self._write(result.update, gradient, task)
         if self._folder is not None:
             self._codec.save(self._folder)
-        # A user's model may have 100 MB, so a job on the clients' own data saves this state only for the velocities of momentum.
+
+        # A user's model may have 100 MB, so a job on the clients' own data saves this state only
+        # for the velocities of momentum.
         if self._folder is not None and (self._job.local.momentum or not self._job.data.is_own):
             write_atomically(self._folder / LOCAL_NAME, self._local.save())
+
         header = UpdateHeader(
             client=self._node,
             round=order.round,
@@ -125,31 +164,53 @@ class ClientTrainer:
             metrics={"loss": result.loss},
         )
         estimate = (statistics.rho, statistics.beta) if statistics is not None else None
-        contribution = Contribution(header=header, parameters=written.parameters, estimate=estimate, scores=scores)
-        return LocalDone(contribution=contribution, payload=written.payload, base_digest=self._base.digest, compute_s=compute_s)
+        contribution = Contribution(
+            header=header, parameters=written.parameters, estimate=estimate, scores=scores
+        )
+        return LocalDone(
+            contribution=contribution,
+            payload=written.payload,
+            base_digest=self._base.digest,
+            compute_s=compute_s,
+        )
 
     def _train(self, weights: np.ndarray, order: Round) -> LocalResult:
         num_steps = self._job.local.count_steps(order.tau, self._local.num_examples)
         return self._local.run(weights, num_steps, self._after_step, compare=order.compare)
 
-    def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
-        return self._codec.write(update, gradient, number=task.order.round, sent_round=task.sent_round)
+    def _write(
+        self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps
+    ) -> EncodedUpdate:
+        return self._codec.write(
+            update, gradient, number=task.order.round, sent_round=task.sent_round
+        )
 
     def _use_base(self, base: list[np.ndarray]) -> None:
-        """Use the base sent with the weights, if there is one. Raises InvalidInput if a required base has not arrived, OSError."""
+        """Use the base sent with the weights, if there is one.
+
+        Raises InvalidInput if a required base has not arrived, OSError.
+        """
         if base:
             self._base.take_over(base[0])
             if self._folder is not None:
                 self._base.save(self._folder)
         if self._base.lacks_base:
-            raise InvalidInput(f"{self._node} has not received the pretrained network yet; the next round includes it")
+            raise InvalidInput(
+                f"{self._node} has not received the pretrained network yet; the next round includes"
+                " it"
+            )
 
     def _tally(self, weights: np.ndarray, order: Round, after: Callable[[], None]) -> Tally | None:
-        """Score these weights on the held-back examples. Returns None if there are no such examples or the loss is not finite."""
+        """Score these weights on the held-back examples.
+
+        Returns None if there are no such examples or the loss is not finite.
+        """
         count = len(self._held_back.labels)
         if not count:
             return None
-        # Adaptive tau compares the client's own weights with the global ones, so scoring must put them back.
+
+        # Adaptive tau compares the client's own weights with the global ones, so scoring must put
+        # them back.
         own = flat.to_vector(self._network) if self._job.tau.rule == "adaptive" else None
         flat.from_vector(self._network, weights)
         logits = compute_logits(self._network, self._held_back, after)
@@ -161,8 +222,11 @@ class ClientTrainer:
             return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss)
         return None
 
-    def _compare(self, first_weights: np.ndarray, order: Round, after: Callable[[], None]) -> np.ndarray:
-        """For each class, count the examples that neither, only the last, only the first, or both weights get right: int64 [C, 4].
+    def _compare(
+        self, first_weights: np.ndarray, order: Round, after: Callable[[], None]
+    ) -> np.ndarray:
+        """For each class, count the examples that neither, only the last, only the first, or both
+        weights get right: int64 [C, 4].
 
         Raises InvalidInput if this client has not measured the job's last weights.
         """
@@ -170,7 +234,12 @@ class ClientTrainer:
             raise InvalidInput("it has not measured the last weights")
         flat.from_vector(self._network, first_weights)
         old = compute_logits(self._network, self._held_back, after)
-        return count_outcomes(old, self._logits[order.num_rounds], self._held_back.labels, self._job.model_facts.new_classes)
+        return count_outcomes(
+            old,
+            self._logits[order.num_rounds],
+            self._held_back.labels,
+            self._job.model_facts.new_classes,
+        )
 
     def _report_outcomes(self, outcomes: np.ndarray, order: Round) -> LocalDone:
         return LocalDone(contribution=Contribution(scores=Scores(by_class=outcomes.tolist())))

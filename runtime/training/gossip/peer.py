@@ -1,10 +1,13 @@
-"""The peer in gossip learning: takes local steps, sends its model with half its gossip weight to a peer, and averages what it receives.
+"""The peer in gossip learning: takes local steps, sends its model with half its gossip weight to a
+peer, and averages what it receives.
 
-A gossip weight is one number: how much a model counts when a peer averages it. `GossipState` has it, and the model as `vector`.
-No peer waits for another, so all its rounds answer one call of the observer. The reply has the last state; earlier ones may be lost.
-In a `local` job, each peer trains alone and only reports to the observer.
+A gossip weight is one number: how much a model counts when a peer averages it. `GossipState` has
+it, and the model as `vector`. No peer waits for another, so all its rounds answer one call of the
+observer. The reply has the last state; earlier ones may be lost. In a `local` job, each peer trains
+alone and only reports to the observer.
 
-Source: Blot et al., "Gossip training for deep learning", 2016, algorithm 1 (GoSGD); on a ring, each peer sends to the next one.
+Source: Blot et al., "Gossip training for deep learning", 2016, algorithm 1 (GoSGD); on a ring, each
+peer sends to the next one.
 """
 
 from __future__ import annotations
@@ -19,11 +22,21 @@ from drlctl.runtime.messages import Gossip, PeerState, Round, UpdateHeader
 from drlctl.runtime.training.aggregation.update import read_vector
 from drlctl.runtime.training.common.calls import Invocation, JobNode, Parcel
 from drlctl.runtime.training.common.parts import pack_weights
-from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, pick_random_peer, pick_ring_peer, send_half, start_gossip
+from drlctl.runtime.training.gossip.sum_weight import (
+    GossipState,
+    can_send,
+    pick_random_peer,
+    pick_ring_peer,
+    send_half,
+    start_gossip,
+)
 from drlctl.runtime.training.gossip.tasks import GossipSteps
 
 MAX_WAITING = 64
-"""Messages queued for averaging. Beyond this, a slow peer drops the oldest ones, which loses weight and is counted."""
+"""Messages queued for averaging.
+
+Beyond this, a slow peer drops the oldest ones, which loses weight and is counted.
+"""
 
 
 class GossipPeer:
@@ -47,14 +60,19 @@ class GossipPeer:
         job = node.job
         if (vector := read_vector(call.payload, node.prepared.num_parameters)) is None:
             raise RoundFailed("the received weights do not fit this network")
+
         state = start_gossip(vector, len(node.clients))
         number = order.num_rounds
         while True:
             number += 1
-            task = GossipSteps(round=number, tau=order.tau, state=state, incoming=tuple(self._waiting))
+            task = GossipSteps(
+                round=number, tau=order.tau, state=state, incoming=tuple(self._waiting)
+            )
             self._waiting.clear()
             done = await node.compute(task)
-            node.ports.radio_joules = 0.0  # reports to the observer are measurements, and no cost of the job
+
+            # Reports to the observer are measurements, and no cost of the job.
+            node.ports.radio_joules = 0.0
             state = self._send_half(done.state)
             self._metrics["compute_s"] += done.compute_s
             self._metrics["joules"] += node.ports.take_joules(done.compute_s)
@@ -69,11 +87,22 @@ class GossipPeer:
         count = len(node.clients)
         if count < 2 or not can_send(state):
             return state
-        target = pick_ring_peer(self._index, count) if node.job.peers == "ring" else pick_random_peer(self._index, count, self._rng)
+
+        target = (
+            pick_ring_peer(self._index, count)
+            if node.job.peers == "ring"
+            else pick_random_peer(self._index, count, self._rng)
+        )
         kept, half = send_half(state)
-        message = Gossip(job=node.job.name, client=node.ports.name, target=node.clients[target], weight=half.weight)
+        message = Gossip(
+            job=node.job.name,
+            client=node.ports.name,
+            target=node.clients[target],
+            weight=half.weight,
+        )
         if (sent := node.ports.up(message, pack_weights([half.vector]), node.now_s)) is None:
             return state
+
         self._transfer = sent.request_id
         self._metrics["uplink_up_bytes"] += sent.num_bytes
         self._metrics["transfer_s"] += sent.sending_s
@@ -82,9 +111,17 @@ class GossipPeer:
     def _report(self, number: int, state: GossipState, loss: float) -> Parcel:
         node = self._node
         name = node.ports.name
-        header = UpdateHeader(client=name, round=number, num_examples=node.prepared.num_examples, metrics={**self._metrics, "loss": loss})
+        header = UpdateHeader(
+            client=name,
+            round=number,
+            num_examples=node.prepared.num_examples,
+            metrics={**self._metrics, "loss": loss},
+        )
         self._metrics.clear()
-        return Parcel(PeerState(job=node.job.name, client=name, weight=state.weight, header=header), pack_weights([state.vector]))
+        return Parcel(
+            PeerState(job=node.job.name, client=name, weight=state.weight, header=header),
+            pack_weights([state.vector]),
+        )
 
     def _listen(self, event: Received) -> None:
         if event.source != "up" or self._node.job.architecture == "local":

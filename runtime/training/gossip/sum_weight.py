@@ -1,11 +1,13 @@
-"""Sum-weight gossip: nodes average their weights pairwise, without a server and without waiting for replies.
+"""Sum-weight gossip: nodes average their weights pairwise, without a server and without waiting for
+replies.
 
     send:     w = w / 2, and (x, w) goes to one peer
     receive:  x = (w x + w_in x_in) / (w + w_in),  w = w + w_in
 
-The sums of w and of w x over all nodes and messages in transit are constant, so gossip conserves the weighted mean while each exchange
-moves nodes towards it.
-Source: Blot et al., "Gossip training for deep learning", 2016, section 3 (GoSGD); Kempe et al., FOCS 2003 (push-sum).
+The sums of w and of w x over all nodes and messages in transit are constant, so gossip conserves
+the weighted mean while each exchange moves nodes towards it.
+Source: Blot et al., "Gossip training for deep learning", 2016, section 3 (GoSGD); Kempe et al.,
+FOCS 2003 (push-sum).
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.aggregation.update import Vector, find_defect
 
 MIN_WEIGHT = 2.0**-64
-"""A node whose weight has been halved below this stops sending until it receives a message, to avoid underflow."""
+"""A node whose weight has been halved below this stops sending until it receives a message, to
+avoid underflow.
+"""
 
 
 class GossipState(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,19 +50,31 @@ def can_send(state: GossipState) -> bool:
 
 
 def send_half(state: GossipState) -> tuple[GossipState, GossipState]:
-    """(the node's new state, the message to a peer). Pass an undelivered message to `receive`; otherwise its weight is lost."""
+    """(the node's new state, the message to a peer).
+
+    Pass an undelivered message to `receive`; otherwise its weight is lost.
+    """
     half = replace(state, weight=state.weight / 2.0)
     return half, half
 
 
 def receive(state: GossipState, message: GossipState) -> GossipState:
-    """Average a message into the state. Raises InvalidTensor for a vector of another length or one that is not finite."""
+    """Average a message into the state.
+
+    Raises InvalidTensor for a vector of another length or one that is not finite.
+    """
     defect = find_defect(message.vector, state.vector.size)
     if defect is not None:
-        raise InvalidTensor(f"gossip message is {defect}: got {message.vector.dtype} {message.vector.shape}, expected {state.vector.shape}")
+        raise InvalidTensor(
+            f"gossip message is {defect}: got {message.vector.dtype} {message.vector.shape},"
+            f" expected {state.vector.shape}"
+        )
+
     total = state.weight + message.weight
     share = message.weight / total
-    mixed = (1.0 - share) * state.vector.astype(np.float64) + share * message.vector.astype(np.float64)
+    mixed = (1.0 - share) * state.vector.astype(np.float64) + share * message.vector.astype(
+        np.float64
+    )
     return GossipState(weight=total, vector=mixed.astype(np.float32))
 
 
@@ -75,11 +91,16 @@ def pick_random_peer(node: int, num_nodes: int, rng: np.random.Generator) -> int
 def compute_consensus(states: Sequence[GossipState]) -> np.ndarray:
     """sum w x / sum w over nodes and messages in transit, float64 [P]. Gossip conserves it."""
     weights = np.array([state.weight for state in states])
-    return np.asarray(weights / weights.sum() @ np.stack([state.vector for state in states]).astype(np.float64))
+    return np.asarray(
+        weights / weights.sum() @ np.stack([state.vector for state in states]).astype(np.float64)
+    )
 
 
 def compute_consensus_distance(states: Sequence[GossipState]) -> float:
-    """Weighted root mean square distance from the weighted mean. Sending and receiving never increase it."""
+    """Weighted root mean square distance from the weighted mean.
+
+    Sending and receiving never increase it.
+    """
     weights = np.array([state.weight for state in states])
     vectors = np.stack([state.vector for state in states]).astype(np.float64)
     squared = np.square(vectors - compute_consensus(states)).sum(axis=1)

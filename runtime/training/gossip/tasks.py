@@ -1,8 +1,9 @@
 """Tasks of gossip learning and of `local` jobs, and their results.
 
-A task is work for a node's training thread. In gossip learning, peers train and average their models without a server. In a `local` job,
-each peer trains alone. A model's parameters are its `vector`. Its `weight` is one number: how much the model counts in an average.
-The consensus distance says how far the peers' models are from their mean.
+A task is work for a node's training thread. In gossip learning, peers train and average their
+models without a server. In a `local` job, each peer trains alone. A model's parameters are its
+`vector`. Its `weight` is one number: how much the model counts in an average. The consensus
+distance says how far the peers' models are from their mean.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ class GossipDone(TrainingResult, frozen=True, kw_only=True):
 
 
 class Assess(Computation[Evaluated], frozen=True, kw_only=True):
-    """Measure the consensus distance of these peers and evaluate their mean; in a `local` job, evaluate each of them."""
+    """Measure the consensus distance of these peers and evaluate their mean; in a `local` job,
+    evaluate each of them.
+    """
 
     states: tuple[GossipState, ...]

@@ -1,8 +1,11 @@
-"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the observer.
+"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the
+observer.
 
-In gossip learning, peers train and average each other's models without a server. In a `local` job, each peer trains alone.
-The observer is the node that only measures them. The consensus is the weighted mean of the peers' models, and the consensus distance says
-how far they are from it. A state's `vector` has a model's parameters, and its `weight` says how much that model counts in an average.
+In gossip learning, peers train and average each other's models without a server. In a `local` job,
+each peer trains alone. The observer is the node that only measures them. The consensus is the
+weighted mean of the peers' models, and the consensus distance says how far they are from it. A
+state's `vector` has a model's parameters, and its `weight` says how much that model counts in an
+average.
 """
 
 from __future__ import annotations
@@ -18,7 +21,11 @@ from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import ServerNetwork, make_job_network
 from drlctl.runtime.training.common.tasks import AfterStep, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
+from drlctl.runtime.training.gossip.sum_weight import (
+    compute_consensus,
+    compute_consensus_distance,
+    receive,
+)
 from drlctl.runtime.training.gossip.tasks import Assess, GossipDone, GossipSteps
 
 
@@ -30,15 +37,21 @@ class PeerTrainer:
         network = make_job_network(job)
         self._prepare = prepare
         self._after_step = after_step
-        self._local = LocalTrainer(network, load_job_data(job).part(prepare.client), make_client_spec(job, prepare.client))
-        self.prepared = Prepared(num_parameters=flat.count_elements(network), num_examples=self._local.num_examples)
+        self._local = LocalTrainer(
+            network, load_job_data(job).part(prepare.client), make_client_spec(job, prepare.client)
+        )
+        self.prepared = Prepared(
+            num_parameters=flat.count_elements(network), num_examples=self._local.num_examples
+        )
 
     def time_step(self) -> float:
         """Duration of a local step, measured without changing the weights."""
         return self._local.time_step()
 
     def gossip_steps(self, task: GossipSteps) -> GossipDone:
-        """Average the received messages into the weights, then train. Saves the weights of the last round.
+        """Average the received messages into the weights, then train.
+
+        Saves the weights of the last round.
 
         Raises the errors of `LocalTrainer.run`, and OSError.
         """
@@ -61,7 +74,8 @@ class ObserverTrainer:
         self.prepared = Prepared(num_parameters=len(weights), weights=weights)
 
     def assess(self, task: Assess) -> Evaluated:
-        """Measure the consensus distance of the trained parameters, and the accuracy and loss of the peers' mean weights.
+        """Measure the consensus distance of the trained parameters, and the accuracy and loss of
+        the peers' mean weights.
 
         In a `local` job, each peer is evaluated separately, and the results are averaged.
         """
@@ -69,10 +83,20 @@ class ObserverTrainer:
             vectors = [state.vector for state in task.states]
         else:
             vectors = [compute_consensus(task.states).astype(np.float32)]
-        accuracy, loss = np.mean([self._server.evaluate(vector) for vector in vectors], axis=0).tolist()
+
+        accuracy, loss = np.mean(
+            [self._server.evaluate(vector) for vector in vectors], axis=0
+        ).tolist()
         num_trained = flat.count_trainable(self._server.network)
         trained = [replace(state, vector=state.vector[:num_trained]) for state in task.states]
-        return Evaluated(accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
+        return Evaluated(
+            accuracy=accuracy,
+            test_loss=loss,
+            consensus_distance=compute_consensus_distance(trained),
+        )
 
     def save(self, task: Save) -> None:
-        """Write no checkpoint, because the peers have the job's state. A restarted observer begins the job anew."""
+        """Write no checkpoint, because the peers have the job's state.
+
+        A restarted observer begins the job anew.
+        """

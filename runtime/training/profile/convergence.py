@@ -1,16 +1,20 @@
-"""Convergence model: the expected loss of federated averaging after rounds with any numbers of local steps (tau).
+"""Convergence model: the expected loss of federated averaging after rounds with any numbers of
+local steps (tau).
 
     useful steps   s <- s + tau / (1 + (tau / half_tau) ^ saturation)
     excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,      k = exp(-tau / excess_steps)
-    loss           least_loss + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^ decay + e
+    loss           least_loss + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^
+                   decay + e
 
-Clients with unequal data drift apart, which has two effects. The late steps of a long round help little. And long rounds leave an excess
-loss, which shorter ones remove again. The loss falls as a power law of the useful steps, after a flat beginning.
+Clients with unequal data drift apart, which has two effects. The late steps of a long round help
+little. And long rounds leave an excess loss, which shorter ones remove again. The loss falls as a
+power law of the useful steps, after a flat beginning.
 
 The model is empirical, and holds for the job that it was fitted to (convergence_fit.py).
-Sources: diminishing local steps and the error floor of a large tau: Wang, Joshi, "Adaptive communication strategies to achieve the best
-error-runtime trade-off in local-update SGD", MLSys 2019, theorem 1; the power law with a knee: Caballero et al., "Broken neural scaling
-laws", ICLR 2023, equation 1. The combination is our own.
+Sources: diminishing local steps and the error floor of a large tau: Wang, Joshi, "Adaptive
+communication strategies to achieve the best error-runtime trade-off in local-update SGD", MLSys
+2019, theorem 1; the power law with a knee: Caballero et al., "Broken neural scaling laws", ICLR
+2023, equation 1. The combination is our own.
 """
 
 from __future__ import annotations
@@ -30,14 +34,18 @@ REFERENCE_TAU = 100
 
 
 class PowerLaw(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A power law for a per-round quantity: scale * tau ^ of_tau * loss ^ of_loss, where loss is the loss before the round."""
+    """A power law for a per-round quantity: scale * tau ^ of_tau * loss ^ of_loss, where loss is
+    the loss before the round.
+    """
 
     scale: float = 1.0
     of_tau: float = 0.0
     of_loss: float = 0.0
 
     def __post_init__(self) -> None:
-        if not (0 < self.scale < math.inf and math.isfinite(self.of_tau) and math.isfinite(self.of_loss)):
+        if not (
+            0 < self.scale < math.inf and math.isfinite(self.of_tau) and math.isfinite(self.of_loss)
+        ):
             raise InvalidConfig(f"a power law needs a scale > 0 and finite numbers, got {self}")
 
     def at(self, tau: Any, loss: Any) -> Any:
@@ -60,12 +68,20 @@ class TrainingRuns(Protocol):
     loss: Array
     """[N] loss of the global weights."""
 
-    def advance(self, runs: npt.NDArray[np.int64], taus: npt.NDArray[np.int64], *, compare: bool = False) -> RoundResults:
-        """One more round of `taus` [n] local steps in the runs with these indices.  `compare`: with the estimates for adaptive tau."""
+    def advance(
+        self, runs: npt.NDArray[np.int64], taus: npt.NDArray[np.int64], *, compare: bool = False
+    ) -> RoundResults:
+        """One more round of `taus` [n] local steps in the runs with these indices.
+
+        `compare`: with the estimates for adaptive tau.
+        """
 
 
 class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Parameters of the convergence model, whose formulas are in the module's docstring.  Raises InvalidConfig for impossible values."""
+    """Parameters of the convergence model, whose formulas are in the module's docstring.
+
+    Raises InvalidConfig for impossible values.
+    """
 
     initial_loss: float
     least_loss: float = 0.0
@@ -85,21 +101,38 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """rho, beta and delta, as clients estimate them for adaptive tau."""
 
     def __post_init__(self) -> None:
-        positive = (self.knee_steps, self.sharpness, self.decay, self.half_tau, self.saturation, self.excess_power, self.excess_steps)
+        positive = (
+            self.knee_steps,
+            self.sharpness,
+            self.decay,
+            self.half_tau,
+            self.saturation,
+            self.excess_power,
+            self.excess_steps,
+        )
         if not (all(0 < value < math.inf for value in positive) and 0 <= self.excess < math.inf):
-            raise InvalidConfig(f"a convergence model needs finite parameters > 0, and excess >= 0, got {self}")
+            raise InvalidConfig(
+                f"a convergence model needs finite parameters > 0, and excess >= 0, got {self}"
+            )
         if not 0 <= self.least_loss < self.initial_loss < math.inf:
-            raise InvalidConfig(f"a convergence model needs 0 <= least_loss < initial_loss, got {self.least_loss} and {self.initial_loss}")
+            raise InvalidConfig(
+                f"a convergence model needs 0 <= least_loss < initial_loss, got {self.least_loss}"
+                f" and {self.initial_loss}"
+            )
 
     def start(self, num_runs: int) -> TrainingRuns:
         """N runs before their first round."""
         return ModelledRuns(self, num_runs)
 
-    def apply_round(self, useful_steps: Array, excess: Array, taus: npt.NDArray[Any]) -> tuple[Array, Array]:
-        """Useful steps and excess loss after one more round.  All arrays are [n]."""
+    def apply_round(
+        self, useful_steps: Array, excess: Array, taus: npt.NDArray[Any]
+    ) -> tuple[Array, Array]:
+        """Useful steps and excess loss after one more round. All arrays are [n]."""
         kept = np.exp(-taus / self.excess_steps)
         floor = self.excess * (taus / REFERENCE_TAU) ** self.excess_power
-        return useful_steps + taus / (1 + (taus / self.half_tau) ** self.saturation), kept * excess + (1 - kept) * floor
+        return useful_steps + taus / (
+            1 + (taus / self.half_tau) ** self.saturation
+        ), kept * excess + (1 - kept) * floor
 
     def predict_loss(self, useful_steps: Array, excess: Array) -> Array:
         """Expected loss of the global weights."""
@@ -115,15 +148,28 @@ class ModelledRuns:
         self._useful_steps, self._excess = np.zeros((2, num_runs))
         self.loss: Array = np.full(num_runs, model.initial_loss)
 
-    def advance(self, runs: npt.NDArray[np.int64], taus: npt.NDArray[np.int64], *, compare: bool = False) -> RoundResults:
-        """Run one more round of `taus` [n] local steps in the runs with these indices.  `compare` adds the estimates for adaptive tau."""
+    def advance(
+        self, runs: npt.NDArray[np.int64], taus: npt.NDArray[np.int64], *, compare: bool = False
+    ) -> RoundResults:
+        """Run one more round of `taus` [n] local steps in the runs with these indices.
+
+        `compare` adds the estimates for adaptive tau.
+        """
         model = self._model
         before = self.loss[runs]
         state = model.apply_round(self._useful_steps[runs], self._excess[runs], taus)
         self._useful_steps[runs], self._excess[runs] = state
         self.loss[runs] = model.predict_loss(*state)
         odds = model.drift_odds.at(taus, before)
-        estimates = zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True) if compare else ()
+        estimates = (
+            zip(*(law.at(taus, before).tolist() for law in model.surface), strict=True)
+            if compare
+            else ()
+        )
         return RoundResults(
-            odds / (1 + odds), [LossSurface(lipschitz=rho, smoothness=beta, divergence=delta) for rho, beta, delta in estimates]
+            odds / (1 + odds),
+            [
+                LossSurface(lipschitz=rho, smoothness=beta, divergence=delta)
+                for rho, beta, delta in estimates
+            ],
         )

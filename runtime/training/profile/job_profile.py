@@ -1,6 +1,7 @@
 """Profile of a training job that runs beside requests: cost of its rounds and a convergence model.
 
-Measured on live rounds (runtime/training/profile/job_profiler.py), stored in the profile, and used by the simulators.
+Measured on live rounds (runtime/training/profile/job_profiler.py), stored in the profile, and used
+by the simulators.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         taus = "changing taus" if self.tau is None else f"tau {self.tau}"
         return (
-            f"convergence model, {taus} ({'held out' if self.held_out else 'fitted'}): {self.mean_relative:.1%} off on average,"
-            f" {self.worst_relative:.1%} at worst, over {self.num_rounds} rounds"
+            f"convergence model, {taus} ({'held out' if self.held_out else 'fitted'}):"
+            f" {self.mean_relative:.1%} off on average, {self.worst_relative:.1%} at worst, over"
+            f" {self.num_rounds} rounds"
         )
 
 
@@ -41,19 +43,26 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     """Digest of the job (`hash_job`). A profile is valid only for this job."""
     step_s: Positive
-    """Duration of a local step on the device, including its emulated slowdown, while no requests run."""
+    """Duration of a local step on the device, including its emulated slowdown, while no requests
+    run.
+    """
     up_bytes: Positive
     """Size of the device's update on the wire."""
     down_bytes: Positive
     """Size of the global weights on the wire."""
     aggregation_s: NotNegative = 0.0
-    """Time from the arrival of a round's last update at the edge until the edge sends the next weights."""
+    """Time from the arrival of a round's last update at the edge until the edge sends the next
+    weights.
+    """
     loss_model: ConvergenceModel | None = None
     """None in a profile of version 0.1, whose job must be measured again."""
     errors: tuple[RunError, ...] = ()
 
 
 def hash_job(job: FitJob) -> str:
-    """SHA-256 of all settings that affect the cost and the progress of a round. Excludes tau and the number of rounds."""
+    """SHA-256 of all settings that affect the cost and the progress of a round.
+
+    Excludes tau and the number of rounds.
+    """
     measured = replace(job, name="fit", tau=TauSpec(), rounds=1, target_accuracy=None, folder="")
     return hashlib.sha256(msgspec.json.encode(measured, order="deterministic")).hexdigest()

@@ -16,23 +16,37 @@ from drlctl.runtime.training.profile.recording import Recording
 
 
 def profile_job(
-    job: FitJob, fitted: Sequence[Recording], held_out: Sequence[Recording], wan_s: Callable[[float, float], float]
+    job: FitJob,
+    fitted: Sequence[Recording],
+    held_out: Sequence[Recording],
+    wan_s: Callable[[float, float], float],
 ) -> JobProfile:
-    """Build the profile of a job. The convergence model is fitted to `fitted`. The cost and the model's error are measured on `held_out`.
+    """Build the profile of a job.
 
-    Times and bytes are medians, per step and per client. `wan_s(up_bytes, down_bytes)` is the time that a round spends between the
-    edge and the server. The server's own time is what remains of a round without the slowest client's computing and transfers.
-    Raises InvalidInput for no recorded rounds, rounds without bytes or seconds, or too few rounds to fit a model.
+    The convergence model is fitted to `fitted`. The cost and the model's error are measured on
+    `held_out`.
+
+    Times and bytes are medians, per step and per client. `wan_s(up_bytes, down_bytes)` is the time
+    that a round spends between the edge and the server. The server's own time is what remains of a
+    round without the slowest client's computing and transfers.
+    Raises InvalidInput for no recorded rounds, rounds without bytes or seconds, or too few rounds
+    to fit a model.
     """
     records = [record for recording in held_out for record in recording.rounds]
     if not records:
         raise InvalidInput("profiling a training job needs recorded rounds, got none")
+
     step_s = measure_step_s(records)
     up_bytes, down_bytes = (  # [0]: on the uplink
-        float(np.median([getattr(record, name)[0] / len(record.clients) for record in records])) for name in ("up_bytes", "down_bytes")
+        float(np.median([getattr(record, name)[0] / len(record.clients) for record in records]))
+        for name in ("up_bytes", "down_bytes")
     )
     if not (step_s > 0 and up_bytes > 0 and down_bytes > 0):
-        raise InvalidInput(f"recorded rounds need times and bytes > 0, got {step_s} s per step, {up_bytes} bytes up and {down_bytes} down")
+        raise InvalidInput(
+            f"recorded rounds need times and bytes > 0, got {step_s} s per step, {up_bytes} bytes"
+            f" up and {down_bytes} down"
+        )
+
     server_s = [
         record.at_s - before.at_s - record.compute_s - record.transfer_s
         for recording in held_out

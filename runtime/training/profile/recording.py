@@ -1,4 +1,6 @@
-"""Recorded rounds of a training job, the input of the convergence fit (runtime/training/profile/convergence_fit.py)."""
+"""Recorded rounds of a training job, the input of the convergence fit
+(runtime/training/profile/convergence_fit.py).
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,8 @@ from drlctl.runtime.messages import RoundRecord
 class Recording(msgspec.Struct, frozen=True, kw_only=True):
     """One run of a federated job.
 
-    Raises InvalidInput if a round was not evaluated, because its `loss` is the mean over minibatches, a different quantity.
+    Raises InvalidInput if a round was not evaluated, because its `loss` is the mean over
+    minibatches, a different quantity.
     """
 
     initial_loss: float
@@ -26,7 +29,9 @@ class Recording(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(f"a recording needs a finite initial_loss, got {self.initial_loss}")
         skipped = [record.round for record in self.rounds if record.test_loss is None]
         if skipped:
-            raise InvalidInput(f"rounds {skipped[:5]} have no test loss; set the job's evaluate_every to 1")
+            raise InvalidInput(
+                f"rounds {skipped[:5]} have no test loss; set the job's evaluate_every to 1"
+            )
 
     def list_losses(self) -> list[float]:
         """Loss on the test split after each round; not finite if the run diverged."""

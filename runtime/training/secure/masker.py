@@ -1,16 +1,20 @@
 """Masking of weighted updates over several rounds, and unmasking of their mean.
 
-In secure aggregation, each client hides its vector under random masks, which the server can remove only from the sum.
-The clients of a round have numbers. They exchange keys, and secret shares that are sealed (encrypted) for each other.
-The survivors are the clients whose masked vectors arrive. They reveal the shares with which the server removes the masks.
+In secure aggregation, each client hides its vector under random masks, which the server can remove
+only from the sum. The clients of a round have numbers. They exchange keys, and secret shares that
+are sealed (encrypted) for each other. The survivors are the clients whose masked vectors arrive.
+They reveal the shares with which the server removes the masks.
 
-Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over the survivors divided by the sum of their
-weights. In 32-bit fixed point, a client declines unless |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
-LARGEST K / 2^32, 3e-8 for 8 clients.
+Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over
+the survivors divided by the sum of their weights. In 32-bit fixed point, a client declines unless
+|w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about LARGEST K / 2^32,
+3e-8 for 8 clients.
 
-The running statistics of batch normalisation can exceed LARGEST, so each travels as several digits, whose sums are exact.
+The running statistics of batch normalisation can exceed LARGEST, so each travels as several digits,
+whose sums are exact.
 
-A client's `MaskingTrainer` (trainer.py) uses `Masker`. The server's `UnmaskingTrainer` uses `read_masked` and `unmask_mean`.
+A client's `MaskingTrainer` (trainer.py) uses `Masker`. The server's `UnmaskingTrainer` uses
+`read_masked` and `unmask_mean`.
 """
 
 from __future__ import annotations
@@ -23,7 +27,16 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.messages import FitJob, KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
+from drlctl.runtime.messages import (
+    FitJob,
+    KeyBook,
+    KeyPair,
+    KeyShares,
+    Masking,
+    MaskKeys,
+    Revealed,
+    Survivors,
+)
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
@@ -34,31 +47,50 @@ from drlctl.runtime.training.secure.tasks import Unmask
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 LARGEST = 16
-"""Largest allowed magnitude of a masked value. A weight that changes by more in one round has probably diverged."""
+"""Largest allowed magnitude of a masked value.
+
+A weight that changes by more in one round has probably diverged.
+"""
 UNIT = 2.0**-17
-"""Scale for integers up to 2^20. Scaled, they stay below LARGEST and are exact in fixed point with up to MAX_HIDDEN clients."""
+"""Scale for integers up to 2^20.
+
+Scaled, they stay below LARGEST and are exact in fixed point with up to MAX_HIDDEN clients.
+"""
 PLACES = 2.0 ** np.array([40, 20, 0, -20, -40])
 """Place values of the digits that encode a running statistic. They cover 1e-12 to 1e18."""
 
 
 def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[int, int, int]:
-    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights, digits of running statistics.
+    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights,
+    digits of running statistics.
 
-    A class has four outcomes. They count its examples by whether the model is right before the job, and whether it is after the job.
+    A class has four outcomes. They count its examples by whether the model is right before the job,
+    and whether it is after the job.
     """
     return 4 * len(job.data.classes), num_trained, len(PLACES) * (num_parameters - num_trained)
 
 
 def make_secure_config(num_clients: int, threshold: int, num_parameters: int) -> SecureConfig:
-    """The settings of a round, equal at server and clients. Uses as many fractional bits as the sum allows."""
+    """The settings of a round, equal at server and clients.
+
+    Uses as many fractional bits as the sum allows.
+    """
     bits = 31 - math.ceil(math.log2(LARGEST * num_clients))
-    return SecureConfig(num_clients=num_clients, threshold=threshold, num_parameters=num_parameters, fraction_bits=bits)
+    return SecureConfig(
+        num_clients=num_clients,
+        threshold=threshold,
+        num_parameters=num_parameters,
+        fraction_bits=bits,
+    )
 
 
 class Masker:
-    """A client's secrets, in memory only. A restarted client has therefore dropped out of the round.
+    """A client's secrets, in memory only.
 
-    Every method raises the errors of `SecureClient`, and InvalidInput for a round other than the current one.
+    A restarted client has therefore dropped out of the round.
+
+    Every method raises the errors of `SecureClient`, and InvalidInput for a round other than the
+    current one.
     """
 
     def __init__(self, num_parameters: int, entropy: Entropy = os.urandom) -> None:
@@ -79,12 +111,22 @@ class Masker:
             case Survivors():
                 return self._get_client(round_number).unmask(message.numbers)
 
-    def mask(self, update: Vector, round_number: int, sealed: Mapping[int, bytes], num_statistics: int = 0) -> Payload:
-        """The update of a round, weighted and masked, with its last `num_statistics` values as digits.
+    def mask(
+        self,
+        update: Vector,
+        round_number: int,
+        sealed: Mapping[int, bytes],
+        num_statistics: int = 0,
+    ) -> Payload:
+        """The update of a round, weighted and masked, with its last `num_statistics` values as
+        digits.
 
-        `sealed`: the shares that the other clients have sent to this one. The payload is int32 with the bits of uint32.
+        `sealed`: the shares that the other clients have sent to this one. The payload is int32 with
+        the bits of uint32.
         """
-        values, rest = np.split(update.astype(np.float64) * self._weight, [update.size - num_statistics])
+        values, rest = np.split(
+            update.astype(np.float64) * self._weight, [update.size - num_statistics]
+        )
         digits = []  # one array [num_statistics] for each place, from the highest down
         for place in PLACES:
             digits.append(np.trunc(rest / place) * UNIT)
@@ -94,7 +136,9 @@ class Masker:
 
     def _begin(self, place: Masking) -> KeyPair:
         self._client = SecureClient(
-            make_secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy
+            make_secure_config(place.num_clients, place.threshold, self._num_parameters),
+            place.number,
+            self._entropy,
         )
         self._round = place.round
         self._weight = place.weight
@@ -107,7 +151,10 @@ class Masker:
 
 
 def read_masked(task: Decode, num_parameters: int) -> Decoded:
-    """Decode a masked contribution as an update of uint32 [P]. Raises InvalidTensor and MalformedMessage."""
+    """Decode a masked contribution as an update of uint32 [P].
+
+    Raises InvalidTensor and MalformedMessage.
+    """
     assert task.contribution.header is not None
     tensors = unpack(task.payload).tensors
     if len(tensors) != 1 or find_defect(tensors[0], num_parameters, np.dtype(np.int32)) is not None:
@@ -119,8 +166,8 @@ def read_masked(task: Decode, num_parameters: int) -> Decoded:
 def unmask_mean(task: Unmask, num_parameters: int) -> Update:
     """The survivors' weighted mean, in the form of one client's update.
 
-    Raises RoundFailed if too few survivors revealed shares, MalformedMessage for shares that do not give a key, InvalidTensor if the mean
-    is not finite in float32.
+    Raises RoundFailed if too few survivors revealed shares, MalformedMessage for shares that do not
+    give a key, InvalidTensor if the mean is not finite in float32.
     """
     updates = task.masked.updates
     config = make_secure_config(len(task.numbers), task.threshold, num_parameters)

@@ -1,8 +1,10 @@
-"""A federated round with secure aggregation: keys, shares, masked updates, and the unmasking of their sum.
+"""A federated round with secure aggregation: keys, shares, masked updates, and the unmasking of
+their sum.
 
-Each client hides its update under random masks, splits their secrets into shares, and seals (encrypts) a share for each other client.
-The survivors are the clients whose updates arrive. When a quorum of them has revealed their shares, the server can unmask the sum.
-A client that misses a step is out of the round, and so is one that restarts during it, because its secrets are lost.
+Each client hides its update under random masks, splits their secrets into shares, and seals
+(encrypts) a share for each other client. The survivors are the clients whose updates arrive. When a
+quorum of them has revealed their shares, the server can unmask the sum. A client that misses a step
+is out of the round, and so is one that restarts during it, because its secrets are lost.
 
 Source: Bonawitz et al., CCS 2017, figure 4.
 """
@@ -15,7 +17,16 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
-from drlctl.runtime.messages import KeyBook, KeyShares, Masking, MaskingCost, MaskKeys, Revealed, Round, Survivors
+from drlctl.runtime.messages import (
+    KeyBook,
+    KeyShares,
+    Masking,
+    MaskingCost,
+    MaskKeys,
+    Revealed,
+    Round,
+    Survivors,
+)
 from drlctl.runtime.training.aggregation.update import cap_claimed_examples
 from drlctl.runtime.training.common.calls import RETRY_S, Invocation, JobNode, Parcel
 from drlctl.runtime.training.federated.rounds import FederatedRound
@@ -39,10 +50,14 @@ class SecureRound(FederatedRound):
     """The server's side of one round."""
 
     async def collect(self) -> None:
-        """Exchange keys and shares, and collect masked updates. A comparison of versions sums masked outcomes in their place."""
+        """Exchange keys and shares, and collect masked updates.
+
+        A comparison of versions sums masked outcomes in their place.
+        """
         if self.order.scoring == "only":
             await super().collect()
             return
+
         node = self.node
         orders = await self._exchange_keys()
         self._exchange_s = node.now_s - self._began_at_s
@@ -54,28 +69,57 @@ class SecureRound(FederatedRound):
             self.scores.by_class = (await self.aggregate()).outcomes
 
     async def _exchange_keys(self) -> dict[str, Round]:
-        """Return the order of each client that has shared its secrets, with the shares that the others have sealed for it."""
+        """Return the order of each client that has shared its secrets, with the shares that the
+        others have sealed for it.
+        """
         order = self.order
-        claims = {name: self.node.members[name].joined.num_examples if order.trains else 1 for name in self.drawn}
+        claims = {
+            name: self.node.members[name].joined.num_examples if order.trains else 1
+            for name in self.drawn
+        }
         examples = cap_claimed_examples(claims, self.node.job.max_claim)
         self._factors = {name: count / max(examples.values()) for name, count in examples.items()}
         self._numbers = numbers = {name: number for number, name in enumerate(self.drawn, start=1)}
         places = {
-            name: Masking(round=order.round, number=number, num_clients=len(numbers), threshold=self.quorum, weight=self._factors[name])
+            name: Masking(
+                round=order.round,
+                number=number,
+                num_clients=len(numbers),
+                threshold=self.quorum,
+                weight=self._factors[name],
+            )
             for name, number in numbers.items()
         }
-        keys = await self._ask(places, MaskKeys, lambda _, reply: is_usable_key(reply.keys.seal) and is_usable_key(reply.keys.mask))
+        keys = await self._ask(
+            places,
+            MaskKeys,
+            lambda _, reply: is_usable_key(reply.keys.seal) and is_usable_key(reply.keys.mask),
+        )
         self._keys = {numbers[name]: reply.keys for name, reply in keys.items()}
         books = dict.fromkeys(keys, KeyBook(round=order.round, keys=self._keys))
-        shares = await self._ask(books, KeyShares, lambda name, reply: set(reply.sealed) == set(self._keys) - {numbers[name]})
+        shares = await self._ask(
+            books,
+            KeyShares,
+            lambda name, reply: set(reply.sealed) == set(self._keys) - {numbers[name]},
+        )
         self._sharers = tuple(numbers[name] for name in shares)
         return {
-            name: replace(order, sealed={numbers[other]: reply.sealed[numbers[name]] for other, reply in shares.items() if other != name})
+            name: replace(
+                order,
+                sealed={
+                    numbers[other]: reply.sealed[numbers[name]]
+                    for other, reply in shares.items()
+                    if other != name
+                },
+            )
             for name in shares
         }
 
     async def aggregate(self) -> Aggregated:
-        """Have the survivors reveal their shares, and compute new weights from the unmasked sum. Raises RoundFailed."""
+        """Have the survivors reveal their shares, and compute new weights from the unmasked sum.
+
+        Raises RoundFailed.
+        """
         node = self.node
         masked = self._plan_aggregation()
         survivors = {self._numbers[name] for name in self.updates}
@@ -83,8 +127,14 @@ class SecureRound(FederatedRound):
         began_at_s = node.now_s
         updates_bytes = node.up_bytes.total() - self._up_bytes
         weights_bytes = node.down_bytes.total() - self._down_bytes
-        calls = dict.fromkeys(self.updates, Survivors(round=self.order.round, numbers=tuple(survivors)))
-        revealed = await self._ask(calls, Revealed, lambda _, reply: set(reply.own_seeds) == survivors and set(reply.mask_keys) == dropped)
+        calls = dict.fromkeys(
+            self.updates, Survivors(round=self.order.round, numbers=tuple(survivors))
+        )
+        revealed = await self._ask(
+            calls,
+            Revealed,
+            lambda _, reply: set(reply.own_seeds) == survivors and set(reply.mask_keys) == dropped,
+        )
         cost = MaskingCost(
             up_bytes=node.up_bytes.total() - updates_bytes,
             down_bytes=node.down_bytes.total() - weights_bytes,
@@ -102,13 +152,24 @@ class SecureRound(FederatedRound):
         )
         return replace(await node.compute(task), masking=cost)
 
-    async def _ask(self, calls: Mapping[str, object], kind: type[T], is_valid: Callable[[str, T], bool]) -> dict[str, T]:
-        """One step of the protocol: the valid replies that come in time. Raises RoundFailed if they are no quorum."""
+    async def _ask(
+        self, calls: Mapping[str, object], kind: type[T], is_valid: Callable[[str, T], bool]
+    ) -> dict[str, T]:
+        """One step of the protocol: the valid replies that come in time.
+
+        Raises RoundFailed if they are no quorum.
+        """
         node = self.node
         replies: dict[str, T] = {}
 
         async def ask(name: str) -> None:
-            reply, _ = await node.call(name, lambda: Parcel(calls[name]), kind, node.now_s + node.job.step_deadline_s, RETRY_S)
+            reply, _ = await node.call(
+                name,
+                lambda: Parcel(calls[name]),
+                kind,
+                node.now_s + node.job.step_deadline_s,
+                RETRY_S,
+            )
             if not is_valid(name, reply):
                 raise RoundFailed(f"its {kind.__name__} message is invalid")
             replies[name] = reply
@@ -118,8 +179,12 @@ class SecureRound(FederatedRound):
                 return False
             return kind is Revealed or all(map(node.has_stalled, pending))
 
-        errors = {} if kind is Revealed else self.left_out  # a survivor's update counts even if it reveals nothing
+        # A survivor's update counts even if it reveals nothing.
+        errors = {} if kind is Revealed else self.left_out
         await node.gather({name: ask(name) for name in calls}, errors, is_enough)
         if len(replies) < self.quorum:
-            raise RoundFailed(f"secure aggregation failed: expected {kind.__name__} from {self.quorum} clients, got {len(replies)}")
+            raise RoundFailed(
+                f"secure aggregation failed: expected {kind.__name__} from {self.quorum} clients,"
+                f" got {len(replies)}"
+            )
         return replies

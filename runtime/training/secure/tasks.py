@@ -1,20 +1,32 @@
 """Tasks of secure aggregation: all steps that need secret keys.
 
-A task is work for a node's training thread. Each client hides its update under random masks, and gives the others shares of its secrets.
-From the shares that `threshold` clients reveal, the server can remove the masks from the sum of the updates, but from no single one.
-A client's thread gets `AnswerMasking`, and the server's gets `Unmask`.
+A task is work for a node's training thread. Each client hides its update under random masks, and
+gives the others shares of its secrets. From the shares that `threshold` clients reveal, the server
+can remove the masks from the sum of the updates, but from no single one. A client's thread gets
+`AnswerMasking`, and the server's gets `Unmask`.
 """
 
 from __future__ import annotations
 
 from drlctl.runtime.core.events import TrainingResult
-from drlctl.runtime.messages import KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
+from drlctl.runtime.messages import (
+    KeyBook,
+    KeyPair,
+    KeyShares,
+    Masking,
+    MaskKeys,
+    Revealed,
+    Survivors,
+)
 from drlctl.runtime.training.common.tasks import Computation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 
 
 class AnswerMasking(Computation["MaskingAnswered"], frozen=True, kw_only=True):
-    """Answer a masking message from the server. A Masking creates new keys and discards the secrets of the last round."""
+    """Answer a masking message from the server.
+
+    A Masking creates new keys and discards the secrets of the last round.
+    """
 
     message: Masking | KeyBook | Survivors
 
@@ -26,7 +38,10 @@ class MaskingAnswered(TrainingResult, frozen=True, kw_only=True):
 
 
 class Unmask(Computation[Aggregated], frozen=True, kw_only=True):
-    """Unmask the sum of a round's updates, and compute new weights from it. The result is `Aggregated`."""
+    """Unmask the sum of a round's updates, and compute new weights from it.
+
+    The result is `Aggregated`.
+    """
 
     masked: Aggregate
     threshold: int

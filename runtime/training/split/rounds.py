@@ -1,4 +1,5 @@
-"""A round of split learning: the edge answers the cloud's call to a device by taking turns with that device (tasks.py).
+"""A round of split learning: the edge answers the cloud's call to a device by taking turns with
+that device (tasks.py).
 
 The cloud sees ordinary federated clients with whole networks.
 """
@@ -27,8 +28,16 @@ def start_split_device(node: JobNode) -> None:
             begun_round = step.round
         if step.round != begun_round:
             return Parcel(replace(step, leg="restart"))
+
         done = await node.compute(SplitTask(client=call.client, message=step, payload=call.payload))
-        return Parcel(replace(done.message, compute_s=done.compute_s, joules=node.ports.take_joules(done.compute_s)), done.payload)
+        return Parcel(
+            replace(
+                done.message,
+                compute_s=done.compute_s,
+                joules=node.ports.take_joules(done.compute_s),
+            ),
+            done.payload,
+        )
 
     node.handlers[SplitStep] = answer
 
@@ -50,35 +59,61 @@ async def _train_with_device(node: JobNode, order: Round, call: Invocation) -> P
     retry_s = node.job.step_deadline_s
     metrics = defaultdict[str, float](float)
     losses: dict[int, float] = {}
-    first = SplitTask(client=name, message=SplitStep(round=order.round, step=0, leg="weights", tau=order.tau), payload=call.payload)
+    first = SplitTask(
+        client=name,
+        message=SplitStep(round=order.round, step=0, leg="weights", tau=order.tau),
+        payload=call.payload,
+    )
     ours = await node.compute(first)
     while ours.message.leg != "update":
         step, leg = _find_due(ours.message)
         until_s = node.now_s + retry_s * (1 + node.job.step_retries)
         try:
-            theirs, payload = await node.call(name, partial(Parcel, ours.message, ours.payload), SplitStep, until_s, retry_s)
+            theirs, payload = await node.call(
+                name, partial(Parcel, ours.message, ours.payload), SplitStep, until_s, retry_s
+            )
         except RoundFailed as exc:
             raise RoundFailed(f"no {leg} of step {step}: {exc}") from exc
+
         if theirs.leg == "restart":
             ours = await node.compute(first)
             continue
-        ours = await node.compute(SplitTask(client=name, message=replace(first.message, step=step, leg=leg), payload=payload))
+
+        ours = await node.compute(
+            SplitTask(
+                client=name, message=replace(first.message, step=step, leg=leg), payload=payload
+            )
+        )
         if (loss := theirs.loss if node.job.labels_stay else ours.message.loss) is not None:
             losses[step] = loss
         if leg == "activations" and not node.job.labels_stay:
-            metrics["raw_bytes"] += memoryview(payload.frames[-1]).nbytes  # the labels are the last tensor
+            # The labels are the last tensor.
+            metrics["raw_bytes"] += memoryview(payload.frames[-1]).nbytes
+
         metrics["compute_s"] += theirs.compute_s + ours.compute_s
         metrics["transfer_s"] += node.members[name].transfer_s
         metrics["joules"] += theirs.joules
+
     metrics["loss"] = sum(losses.values()) / order.tau
-    metrics.update(uplink_up_bytes=node.up_bytes.pop(name), uplink_down_bytes=node.down_bytes.pop(name))
+    metrics.update(
+        uplink_up_bytes=node.up_bytes.pop(name), uplink_down_bytes=node.down_bytes.pop(name)
+    )
     num_examples = node.members[name].joined.num_examples
-    header = UpdateHeader(client=name, round=order.round, num_examples=num_examples, num_local_steps=order.tau, metrics=dict(metrics))
+    header = UpdateHeader(
+        client=name,
+        round=order.round,
+        num_examples=num_examples,
+        num_local_steps=order.tau,
+        metrics=dict(metrics),
+    )
     return Parcel(Contribution(header=header, parameters=ours.parameters), ours.payload)
 
 
 def _find_due(sent: SplitStep) -> tuple[int, Leg]:
-    """The step and the leg of the device's reply. The edge counts them itself, so a device can neither skip nor add steps."""
+    """The step and the leg of the device's reply.
+
+    The edge counts them itself, so a device can neither skip nor add steps.
+    """
     if sent.leg == "logits":
         return sent.step, "logit_gradients"
     step = sent.step + 1 if sent.leg == "gradients" else 0

@@ -1,6 +1,9 @@
-"""Tasks for the training thread in split learning. Each task takes one message between client and split server, and computes the reply.
+"""Tasks for the training thread in split learning.
 
-Such a message is a leg. The client trains the layers before the cut, and the leg `part` has their weights.
+Each task takes one message between client and split server, and computes the reply.
+
+Such a message is a leg. The client trains the layers before the cut, and the leg `part` has their
+weights.
 
     side     message            answer
     server   weights            part

@@ -1,8 +1,10 @@
-"""Trainers of split learning jobs: the client model on devices, the server model on the split server.
+"""Trainers of split learning jobs: the client model on devices, the server model on the split
+server.
 
-Every client starts a round with the same weights and its own velocities, on both sides, and the updates of all clients are averaged. This
-is SplitFedV1, and step by step equivalent to FedAvg with the same clients and whole networks. A repeated round restarts from the velocities
-and examples of its first attempt, so that no step counts twice.
+Every client starts a round with the same weights and its own velocities, on both sides, and the
+updates of all clients are averaged. This is SplitFedV1, and step by step equivalent to FedAvg with
+the same clients and whole networks. A repeated round restarts from the velocities and examples of
+its first attempt, so that no step counts twice.
 
 `part` is the weights of the layers before the cut. In a round:
     server   weights of the whole network -> part
@@ -11,7 +13,8 @@ and examples of its first attempt, so that no step counts twice.
     device   gradients -> activations               after the last step: -> the trained part
     server   part -> update of the whole network
 
-Source: Thapa et al., "SplitFed: When Federated Learning Meets Split Learning", AAAI 2022 (arXiv:2004.12088), algorithm 1.
+Source: Thapa et al., "SplitFed: When Federated Learning Meets Split Learning", AAAI 2022
+(arXiv:2004.12088), algorithm 1.
 """
 
 from __future__ import annotations
@@ -59,7 +62,10 @@ class SplitHalf:
             self.num_steps = load_training(path.read_bytes(), module, self._optimiser)
 
     def begin(self, number: int, weights: np.ndarray) -> None:
-        """Begin or repeat a round. Raises InvalidTensor for weights float32 [P] of another network."""
+        """Begin or repeat a round.
+
+        Raises InvalidTensor for weights float32 [P] of another network.
+        """
         if number == self._round:
             self.num_steps = load_training(self._before, self._module, self._optimiser)
         self._before = save_training(self._module, self._optimiser, self.num_steps)
@@ -83,7 +89,9 @@ class SplitHalf:
     def save(self) -> None:
         """Save a checkpoint for a restarted node. Raises OSError."""
         if self._path is not None:
-            write_atomically(self._path, save_training(self._module, self._optimiser, self.num_steps))
+            write_atomically(
+                self._path, save_training(self._module, self._optimiser, self.num_steps)
+            )
 
 
 class SplitDevice:
@@ -99,35 +107,47 @@ class SplitDevice:
         self._spec = make_client_spec(job, prepare.client)
         self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.model_facts)
         self._half = SplitHalf(self._front, self._spec, _locate_half(prepare.folder, prepare.node))
-        self.prepared = Prepared(num_examples=len(self._labels), num_parameters=flat.count_elements(self._front))
+        self.prepared = Prepared(
+            num_examples=len(self._labels), num_parameters=flat.count_elements(self._front)
+        )
 
     def answer(self, task: SplitTask) -> SplitDone:
-        """Compute the next message. Raises InvalidTensor if the tensors are not the expected reply to the last one."""
+        """Compute the next message.
+
+        Raises InvalidTensor if the tensors are not the expected reply to the last one.
+        """
         tensors = tuple(unpack(task.payload).tensors)
         match task.message.leg:
             case "part":
                 self._half.begin(task.message.round, _get_only_tensor(tensors))
                 done = self._advance(task, task.message.step)
             case "logits":
-                loss, gradients = compute_loss_and_gradient(tensors, self._labels[self._pick_batch()])
+                loss, gradients = compute_loss_and_gradient(
+                    tensors, self._labels[self._pick_batch()]
+                )
                 done = make_reply(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
                 done = self._advance(task, task.message.step + 1)
             case _:
                 raise InvalidInput(f"a split client cannot process {task.message.leg!r}")
+
         self._after_step(f"{task.message.leg} -> {done.message.leg}")
         return done
 
     def _advance(self, task: SplitTask, step: int) -> SplitDone:
-        """Answer with the activations of this step or, after the last step, with the client's part of the weights."""
+        """Answer with the activations of this step or, after the last step, with the client's part
+        of the weights.
+        """
         if step == task.message.tau:
             self._half.save()
             return make_reply(task, "part", pack_weights([flat.to_vector(self._front)]))
         return make_reply(task, "activations", pack_weights(self._compute_activations()))
 
     def _pick_batch(self) -> np.ndarray:
-        return draw_minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
+        return draw_minibatch(
+            len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps
+        )
 
     def _compute_activations(self) -> list[np.ndarray]:
         """Activations of the next minibatch, with its labels if they may leave the device."""
@@ -146,20 +166,30 @@ class SplitServer:
         self._clients: dict[str, _ServedClient] = {}
         network = make_job_network(prepare.job)
         split_model(network, prepare.job.cut)  # refuse an invalid cut early
-        self._codec = UpdateCodec(prepare.job, flat.count_elements(network), flat.count_trainable(network), seed=0)
+        self._codec = UpdateCodec(
+            prepare.job, flat.count_elements(network), flat.count_trainable(network), seed=0
+        )
         self.prepared = Prepared(num_parameters=flat.count_elements(network))
 
     def answer(self, task: SplitTask) -> SplitDone:
-        """Compute the next message. Raises InvalidTensor if the tensors are not the expected reply to the last one."""
+        """Compute the next message.
+
+        Raises InvalidTensor if the tensors are not the expected reply to the last one.
+        """
         if task.client not in self._clients:
-            self._clients[task.client] = _ServedClient(self._job, _locate_half(self._folder, task.client), self._codec)
+            self._clients[task.client] = _ServedClient(
+                self._job, _locate_half(self._folder, task.client), self._codec
+            )
         done = self._clients[task.client].answer(task)
         self._after_step(f"{task.message.leg} -> {done.message.leg}")
         return done
 
 
 class _ServedClient:
-    """One client's whole network. The part after the cut is trained here; the rest only receives the client's weights."""
+    """One client's whole network.
+
+    The part after the cut is trained here; the rest only receives the client's weights.
+    """
 
     def __init__(self, job: FitJob, path: Path | None, codec: UpdateCodec) -> None:
         self._job = job
@@ -181,8 +211,12 @@ class _ServedClient:
                 return make_reply(task, "logits", pack_weights(self._half.forward(tensors)))
             case "activations":
                 labels = _get_labels(tensors)
-                loss, gradients = compute_loss_and_gradient(self._half.forward(tensors[:-1]), labels)
-                return make_reply(task, "gradients", pack_weights(self._half.backward(gradients)), loss)
+                loss, gradients = compute_loss_and_gradient(
+                    self._half.forward(tensors[:-1]), labels
+                )
+                return make_reply(
+                    task, "gradients", pack_weights(self._half.backward(gradients)), loss
+                )
             case "logit_gradients":
                 return make_reply(task, "gradients", pack_weights(self._half.backward(tensors)))
             case "part":
@@ -194,7 +228,8 @@ class _ServedClient:
         """The round's update of the whole network, encoded for a Contribution."""
         flat.from_vector(self._front, part)
         update = flat.to_vector(self._network) - self._first_weights
-        written = self._codec.write(update, None, number=task.message.round, sent_round=-1)  # split jobs use stateless compressors
+        # Split jobs use stateless compressors.
+        written = self._codec.write(update, None, number=task.message.round, sent_round=-1)
         self._half.save()
         return replace(make_reply(task, "update", written.payload), parameters=written.parameters)
 
@@ -213,5 +248,7 @@ def _get_only_tensor(tensors: Tensors) -> np.ndarray:
 
 def _get_labels(tensors: Tensors) -> np.ndarray:
     if len(tensors) < 2 or tensors[-1].ndim != 1:
-        raise InvalidTensor(f"expected activations and labels [N], got {[each.shape for each in tensors]}")
+        raise InvalidTensor(
+            f"expected activations and labels [N], got {[each.shape for each in tensors]}"
+        )
     return tensors[-1]

@@ -1,4 +1,6 @@
-"""The digest by which nodes tell whether they have the pretrained network (base) of a transfer-learning job."""
+"""The digest by which nodes tell whether they have the pretrained network (base) of a
+transfer-learning job.
+"""
 
 from __future__ import annotations
 

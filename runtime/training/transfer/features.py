@@ -1,8 +1,11 @@
-"""Training of a head on stored features. The frozen layers below it compute each example once, and not once in every round.
+"""Training of a head on stored features.
 
-The head is the network's last linear layer, and an example's features are the head's input for it. If a job trains only the head, the
-features stay the same from round to round. So a client's trainer (federated/trainer.py) asks `find_separable_head` whether the head can
-run alone. If so, it stores the `Features` of its examples, and trains the head on them as if it were the whole network.
+The frozen layers below it compute each example once, and not once in every round.
+
+The head is the network's last linear layer, and an example's features are the head's input for it.
+If a job trains only the head, the features stay the same from round to round. So a client's trainer
+(federated/trainer.py) asks `find_separable_head` whether the head can run alone. If so, it stores
+the `Features` of its examples, and trains the head on them as if it were the whole network.
 """
 
 from __future__ import annotations
@@ -20,13 +23,17 @@ from drlctl.runtime.training.common.network import get_device, slice_evaluation_
 
 
 def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
-    """Return the head if the job trains nothing else and the head's output is the network's output; otherwise None."""
+    """Return the head if the job trains nothing else and the head's output is the network's output;
+    otherwise None.
+    """
     if not job.head_only or len(job.model_facts.heads) != 1:
         return None
     head = network.get_submodule(job.model_facts.heads[0])
     if not isinstance(head, nn.Linear) or flat.count_elements(head) != flat.count_elements(network):
         return None
-    # Try one example: the network must have one exit, call the head once, and return the head's output unchanged.
+
+    # Try one example: the network must have one exit, call the head once, and return the head's
+    # output unchanged.
     reply, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
         if len(reply) == len(inputs) == 1 and torch.equal(head(inputs[0]), reply[0]):
@@ -35,7 +42,10 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
 
 
 class Features:
-    """The inputs of the head for a set of examples. They are in `examples` once `compute` has returned."""
+    """The inputs of the head for a set of examples.
+
+    They are in `examples` once `compute` has returned.
+    """
 
     def __init__(self, network: nn.Module, head: nn.Linear, source: Examples) -> None:
         self._network = network
@@ -43,11 +53,18 @@ class Features:
         self._source = source
         self._digest = ""
         self._num_done = 0
-        # `Examples` calls any input `images`, and stores each as a batch of one. So the shape is [N, 1, features].
-        self.examples = Examples(images=np.zeros((len(source.labels), 1, head.in_features), np.float32), labels=source.labels)
+
+        # `Examples` calls any input `images`, and stores each as a batch of one. So the shape is
+        # [N, 1, features].
+        self.examples = Examples(
+            images=np.zeros((len(source.labels), 1, head.in_features), np.float32),
+            labels=source.labels,
+        )
 
     def compute(self, digest: str, after: Callable[[], None]) -> None:
-        """Compute the missing features for the frozen weights with this digest. Another digest discards the stored ones.
+        """Compute the missing features for the frozen weights with this digest.
+
+        Another digest discards the stored ones.
 
         `after` is called after each batch. If it raises, the next call resumes from there.
         """
@@ -62,7 +79,9 @@ class Features:
                 after()
 
 
-def _run(network: nn.Module, head: nn.Module, batch: np.ndarray) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+def _run(
+    network: nn.Module, head: nn.Module, batch: np.ndarray
+) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
     """The logits of each exit, and the input of each call of the head."""
     inputs: list[torch.Tensor] = []
     with head.register_forward_pre_hook(lambda _, given: inputs.append(given[0])), torch.no_grad():

@@ -18,7 +18,10 @@ BASE_NAME = "base.safetensors"
 
 
 class ReceivedBase:
-    """A client's frozen tensors, which are filled from the base model that the server sends. There may be none."""
+    """A client's frozen tensors, which are filled from the base model that the server sends.
+
+    There may be none.
+    """
 
     def __init__(self, tensors: list[torch.Tensor]) -> None:
         self._tensors = tensors
@@ -37,7 +40,10 @@ class ReceivedBase:
 
     def save(self, folder: Path) -> None:
         """Save the base, so that a restarted node need not receive it again. Raises OSError."""
-        write_atomically(folder / BASE_NAME, save({"base": flat.join_tensors(self._tensors).astype(np.float32, copy=False)}))
+        write_atomically(
+            folder / BASE_NAME,
+            save({"base": flat.join_tensors(self._tensors).astype(np.float32, copy=False)}),
+        )
 
     def restore(self, folder: Path) -> None:
         """Load a saved base, if there is one. Raises InvalidCheckpoint."""

@@ -15,7 +15,7 @@ from drlctl.runtime.transport.codecs.topk import TopKCodec
 __all__ = ["CODECS", "PACKED", "find_codec", "is_for_images", "is_lossless"]
 
 PACKED = "identity+zstd"
-"""The codec in which a client may send its tensors.  They stay packed until a worker needs them."""
+"""The codec in which a client may send its tensors. They stay packed until a worker needs them."""
 CODECS: dict[str, Codec] = {
     "fp16": Half(),
     "fp16+lz4": CompressedCodec(Half(), Lz4()),
@@ -33,9 +33,12 @@ CODECS: dict[str, Codec] = {
     "topk5+lz4": CompressedCodec(TopKCodec(5), Lz4()),
     "topk5+zstd": CompressedCodec(TopKCodec(5), Zstd()),
 }
-"""Tensor codecs by name. Image codecs are created on demand (image.py). The number after topk is the density in percent.
+"""Tensor codecs by name.
 
-Densities of 22 % and more are not offered: their float32 values and indices take more bytes than int8, which is more accurate.
+Image codecs are created on demand (image.py). The number after topk is the density in percent.
+
+Densities of 22 % and more are not offered: their float32 values and indices take more bytes than
+int8, which is more accurate.
 """
 
 
@@ -54,5 +57,8 @@ def find_codec(name: str) -> Codec:
     codec = CODECS.get(name) or find_image_codec(name)
     if codec is None:
         known = describe_unknown_name("codec", name, CODECS)
-        raise InvalidDecision(f"{known}; images also have avif, jpeg and webp with a quality of 1 to 100, such as webp30 or jpeg75/2")
+        raise InvalidDecision(
+            f"{known}; images also have avif, jpeg and webp with a quality of 1 to 100, such as"
+            " webp30 or jpeg75/2"
+        )
     return codec

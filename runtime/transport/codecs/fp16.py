@@ -6,7 +6,14 @@ import numpy as np
 
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
-from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, count_elements, count_raw_bytes, read_raw
+from drlctl.runtime.transport.codecs.raw import (
+    AsIs,
+    Frame,
+    TensorHeader,
+    count_elements,
+    count_raw_bytes,
+    read_raw,
+)
 
 HALF_MAX = 65504.0
 """Largest finite half-precision number. Source: IEEE 754-2008, binary16."""
@@ -15,8 +22,9 @@ HALF_MAX = 65504.0
 class Half:
     """Rounds float32 to the nearest half-precision number. Other dtypes are unchanged.
 
-    The relative error is at most 2^-11 from 2^-14 up to 65504, the absolute error at most 2^-25 below. Larger finite values saturate at
-    65504, so that large activations do not become infinite. Infinities and NaN are preserved.
+    The relative error is at most 2^-11 from 2^-14 up to 65504, the absolute error at most 2^-25
+    below. Larger finite values saturate at 65504, so that large activations do not become infinite.
+    Infinities and NaN are preserved.
     Source: IEEE 754-2008, binary16 (11 significant bits).
     """
 

@@ -27,11 +27,13 @@ SMALLEST_SCALE = float(np.finfo(np.float32).tiny)
 
 
 class AffineInt8:
-    """Quantises float32 and float16 to 256 levels between the tensor's extremes. Other dtypes are unchanged.
+    """Quantises float32 and float16 to 256 levels between the tensor's extremes.
 
-    The quantisation is affine because activations after a ReLU have one sign, and a symmetric scale would not use half of the levels.
-    The range always contains 0, and 0 is exact, so that zeros stay zeros.
-    The error is at most half a step, (max - min) / 255 / 2.
+    Other dtypes are unchanged.
+
+    The quantisation is affine because activations after a ReLU have one sign, and a symmetric scale
+    would not use half of the levels. The range always contains 0, and 0 is exact, so that zeros
+    stay zeros. The error is at most half a step, (max - min) / 255 / 2.
     Source: Jacob et al., CVPR 2018 (arXiv:1712.05877), eq. 1 and section 3, "nudged" zero point.
     """
 
@@ -41,7 +43,9 @@ class AffineInt8:
             return encode_as_is(tensor)
         flat = tensor.reshape(-1)
         parameters = fit(flat)
-        return EncodedTensor(header=TensorHeader(parameters=parameters), frame=to_levels(flat, parameters).data)
+        return EncodedTensor(
+            header=TensorHeader(parameters=parameters), frame=to_levels(flat, parameters).data
+        )
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """The value in the middle of each level, in the spec's dtype."""
@@ -61,11 +65,16 @@ class AffineInt8:
 
 
 def fit(flat: np.ndarray) -> Affine:
-    """Scale and zero point for floats [n], whose range is extended to contain 0. Raises InvalidTensor if one is not finite."""
+    """Scale and zero point for floats [n], whose range is extended to contain 0.
+
+    Raises InvalidTensor if one is not finite.
+    """
     low = float(flat.min(initial=0.0))
     high = float(flat.max(initial=0.0))
     if not (math.isfinite(low) and math.isfinite(high)):
-        raise InvalidTensor("int8 cannot encode infinities or NaN; use fp16 or identity, or find their cause")
+        raise InvalidTensor(
+            "int8 cannot encode infinities or NaN; use fp16 or identity, or find their cause"
+        )
     scale = max((high - low) / LEVELS, SMALLEST_SCALE)
     return Affine(scale=scale, zero_point=round(-low / scale))
 
@@ -89,9 +98,12 @@ def from_levels(levels: np.ndarray, parameters: Affine, dtype: np.dtype[np.float
     zero_point = parameters.zero_point
     if scale * LEVELS > 2.0 * limit * (1.0 + 1e-6):
         raise MalformedMessage(f"int8 scale {scale!r} is too large for {dtype} tensors")
-    if scale * max(zero_point, LEVELS - zero_point) >= limit:  # the outermost level lies up to half a step outside the tensor's range
+
+    # The outermost level lies up to half a step outside the tensor's range.
+    if scale * max(zero_point, LEVELS - zero_point) >= limit:
         values = (levels.astype(np.float64) - zero_point) * scale
         return np.clip(values, -limit, limit).astype(dtype)
+
     values = levels.astype(np.float32)
     values -= np.float32(zero_point)
     values *= np.float32(scale)

@@ -30,18 +30,27 @@ class Codec(Protocol):
     """
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
-        """Encode an array with a dtype in `DType`. Raises InvalidTensor for values that the codec cannot encode."""
+        """Encode an array with a dtype in `DType`.
+
+        Raises InvalidTensor for values that the codec cannot encode.
+        """
         ...
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
-        """Decode an array with exactly this specification. Raises MalformedMessage for an invalid header or frame.
+        """Decode an array with exactly this specification.
 
-        Allocates at most a small multiple of the specified size. The caller checks the specification itself.
+        Raises MalformedMessage for an invalid header or frame.
+
+        Allocates at most a small multiple of the specified size. The caller checks the
+        specification itself.
         """
         ...
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Upper bound of the frame's size, without encoding. An image codec gives only a typical size."""
+        """Upper bound of the frame's size, without encoding.
+
+        An image codec gives only a typical size.
+        """
         ...
 
 
@@ -51,7 +60,12 @@ def encode_as_is(tensor: np.ndarray) -> EncodedTensor:
 
 
 def get_parameters(header: TensorHeader, kind: type[_P]) -> _P:
-    """The parameters of an uncompressed frame. Raises MalformedMessage if they are those of another codec."""
+    """The parameters of an uncompressed frame.
+
+    Raises MalformedMessage if they are those of another codec.
+    """
     if not isinstance(header.parameters, kind) or header.compressed:
-        raise MalformedMessage(f"expected an uncompressed frame with {kind.__name__} parameters, got {header}")
+        raise MalformedMessage(
+            f"expected an uncompressed frame with {kind.__name__} parameters, got {header}"
+        )
     return header.parameters

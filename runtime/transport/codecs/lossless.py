@@ -1,7 +1,8 @@
 """Codecs `X+zstd` and `X+lz4`: lossless compression of the frames of any codec X.
 
-Frames are not byte-shuffled before compression. On the cuts of digits-cnn, shuffling as in Blosc made them larger (58 % instead of 52 %
-of the raw bytes with zstd, 79 % instead of 62 % with lz4), because half of the activations after a ReLU are zeros. It also takes time.
+Frames are not byte-shuffled before compression. On the cuts of digits-cnn, shuffling as in Blosc
+made them larger (58 % instead of 52 % of the raw bytes with zstd, 79 % instead of 62 % with lz4),
+because half of the activations after a ReLU are zeros. It also takes time.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 ZSTD_LEVEL = 1
-"""The fastest of the regular levels. Level 3 is slower, and activations get no smaller (within 0.5 %)."""
+"""The fastest of the regular levels.
+
+Level 3 is slower, and activations get no smaller (within 0.5 %).
+"""
 
 
 class ByteCompressor(Protocol):
@@ -34,14 +38,18 @@ class ByteCompressor(Protocol):
         ...
 
     def decompress(self, data: Frame, max_bytes: int) -> bytes:
-        """Invert `compress`. Raises MalformedMessage for an incomplete stream, or one of more than `max_bytes`."""
+        """Invert `compress`.
+
+        Raises MalformedMessage for an incomplete stream, or one of more than `max_bytes`.
+        """
         ...
 
 
 class Zstd:
     """Zstandard, one frame with its content size. Source: RFC 8878.
 
-    Each call creates a context (about 20 us for compression and decompression), because threads must not share them.
+    Each call creates a context (about 20 us for compression and decompression), because threads
+    must not share them.
     """
 
     def compress(self, data: Frame) -> bytes:
@@ -49,17 +57,27 @@ class Zstd:
         return zstd.compress(data, ZSTD_LEVEL)
 
     def decompress(self, data: Frame, max_bytes: int) -> bytes:
-        """Decompress one zstd frame. Checks the announced size first, because the library allocates a window of that size."""
+        """Decompress one zstd frame.
+
+        Checks the announced size first, because the library allocates a window of that size.
+        """
         try:
             announced = zstd.get_frame_info(data).decompressed_size
             if announced is None or announced > max_bytes:
-                raise MalformedMessage(f"expected at most {max_bytes} bytes, the zstd frame announces {announced}")
+                raise MalformedMessage(
+                    f"expected at most {max_bytes} bytes, the zstd frame announces {announced}"
+                )
             reader = zstd.ZstdDecompressor()
             decoded = reader.decompress(data, announced + 1)
         except zstd.ZstdError as exc:
-            raise MalformedMessage(f"cannot decode the zstd frame of {len(data)} bytes: {exc}") from exc
+            raise MalformedMessage(
+                f"cannot decode the zstd frame of {len(data)} bytes: {exc}"
+            ) from exc
+
         if not reader.eof or reader.unused_data:
-            raise MalformedMessage(f"cannot decode {len(data)} bytes, which are not exactly one zstd frame")
+            raise MalformedMessage(
+                f"cannot decode {len(data)} bytes, which are not exactly one zstd frame"
+            )
         return decoded
 
 
@@ -75,7 +93,10 @@ class Lz4:
         try:
             decoded: bytes = lz4.block.decompress(data, uncompressed_size=max_bytes)
         except lz4.block.LZ4BlockError as exc:
-            raise MalformedMessage(f"cannot decode the lz4 block of {len(data)} bytes to at most {max_bytes} bytes: {exc}") from exc
+            raise MalformedMessage(
+                f"cannot decode the lz4 block of {len(data)} bytes to at most {max_bytes} bytes:"
+                f" {exc}"
+            ) from exc
         return decoded
 
 
@@ -87,7 +108,10 @@ class CompressedCodec:
         self._compressor = compressor
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
-        """Encode with the inner codec, and compress the frame if that makes it smaller. Raises the errors of the inner codec."""
+        """Encode with the inner codec, and compress the frame if that makes it smaller.
+
+        Raises the errors of the inner codec.
+        """
         inner = self._inner.encode(tensor)
         compressed = self._compressor.compress(inner.frame)
         if len(compressed) >= len(inner.frame):
@@ -100,7 +124,9 @@ class CompressedCodec:
             return self._inner.decode(header, frame, spec)
         data = self._compressor.decompress(frame, self._inner.bytes_estimate(spec))
         if len(data) <= len(frame):
-            raise MalformedMessage(f"expected a compressed frame to be smaller, got {len(frame)} bytes for {len(data)}")
+            raise MalformedMessage(
+                f"expected a compressed frame to be smaller, got {len(frame)} bytes for {len(data)}"
+            )
         return self._inner.decode(TensorHeader(parameters=header.parameters), data, spec)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:

@@ -1,7 +1,9 @@
-"""The first step of `identity+zstd`: one byte for each value of a normalised 8-bit image, which has only 256 values per channel.
+"""The first step of `identity+zstd`: one byte for each value of a normalised 8-bit image, which has
+only 256 values per channel.
 
-It is exact to the bit, and leaves all other tensors unchanged.  For each channel, the frame has 256 float32 values and then the indices.
-A photograph then has 23 % of its raw size, against 42 % with zstd alone, in half the time.
+It is exact to the bit, and leaves all other tensors unchanged. For each channel, the frame has 256
+float32 values and then the indices. A photograph then has 23 % of its raw size, against 42 % with
+zstd alone, in half the time.
 """
 
 from __future__ import annotations
@@ -17,9 +19,15 @@ from drlctl.runtime.transport.codecs.raw import LEVELS, Encoded, Frame, TensorHe
 NUM_COLOURS = 256
 PALETTE_BYTES = 4 * NUM_COLOURS
 KEY_BITS = 18
-"""The sign, the exponent and nine bits of the mantissa tell 256 even steps apart.  So a table finds the values, without sorting."""
+"""The sign, the exponent and nine bits of the mantissa tell 256 even steps apart.
+
+So a table finds the values, without sorting.
+"""
 UNIT_PALETTE = np.arange(NUM_COLOURS, dtype=np.float32) / LEVELS
-"""Most detectors only divide their pixels by 255.  Arithmetic finds those indices several times as fast as the table."""
+"""Most detectors only divide their pixels by 255.
+
+Arithmetic finds those indices several times as fast as the table.
+"""
 INDEXED = TensorHeader(parameters=Encoded())
 
 
@@ -35,16 +43,22 @@ class Palette(IdentityCodec):
             if np.array_equal((indices / np.float32(LEVELS)).view(np.uint32), channel):
                 parts += [UNIT_PALETTE.data, indices.data]
                 continue
+
             keys = (channel >> (32 - KEY_BITS)).astype(np.intp)
             table = np.zeros(1 << KEY_BITS, np.uint32)
             table[keys] = channel
             palette = np.resize(np.append(table[table > 0], np.uint32(0)), NUM_COLOURS)
             table[palette >> (32 - KEY_BITS)] = range(NUM_COLOURS)
             indices = table.astype(np.uint8).take(keys)
-            if (palette.take(indices) != channel).any():  # it has too many values, or two with the same key
+
+            # It has too many values, or two with the same key.
+            if (palette.take(indices) != channel).any():
                 return encode_as_is(tensor)
             parts += [palette.data, indices.data]
-        return EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else encode_as_is(tensor)
+
+        return (
+            EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else encode_as_is(tensor)
+        )
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Look the indices up."""
@@ -53,14 +67,24 @@ class Palette(IdentityCodec):
         tensor = np.empty(spec.shape, spec.dtype)
         channels = _list_channels(tensor)
         if not channels or len(frame) != len(channels) * PALETTE_BYTES + tensor.size:
-            raise MalformedMessage(f"{len(frame)} bytes are not the palettes and indices of {spec.dtype}{list(spec.shape)}")
-        for channel, row in zip(channels, np.frombuffer(frame, np.uint8).reshape(len(channels), -1), strict=True):
-            channel[:] = row[:PALETTE_BYTES].view(np.uint32).take(row[PALETTE_BYTES:]).reshape(channel.shape)
+            raise MalformedMessage(
+                f"{len(frame)} bytes are not the palettes and indices of"
+                f" {spec.dtype}{list(spec.shape)}"
+            )
+
+        for channel, row in zip(
+            channels, np.frombuffer(frame, np.uint8).reshape(len(channels), -1), strict=True
+        ):
+            channel[:] = (
+                row[:PALETTE_BYTES].view(np.uint32).take(row[PALETTE_BYTES:]).reshape(channel.shape)
+            )
         return tensor
 
 
 def _list_channels(tensor: np.ndarray) -> list[np.ndarray]:
-    """Views of the bits of each channel; none unless the tensor is a float32 image that is larger than its palettes."""
+    """Views of the bits of each channel; none unless the tensor is a float32 image that is larger
+    than its palettes.
+    """
     if tensor.dtype == np.float32 and tensor.ndim == 4 and tensor.size > 2 * PALETTE_BYTES:
         for axis in (1, 3):
             if tensor.shape[axis] <= 4:

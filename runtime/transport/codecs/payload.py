@@ -16,18 +16,33 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, format_specs, make_tensor_spec, read_raw, write_raw
+from drlctl.runtime.transport.codecs.raw import (
+    Frame,
+    TensorHeader,
+    format_specs,
+    make_tensor_spec,
+    read_raw,
+    write_raw,
+)
 
 IDENTITY = "identity"
 MAX_TENSOR_BYTES = 64 * 1024 * 1024
-"""Limit for all tensors of one message, encoded and decoded. The largest ImageNet networks have activations below 13 MB."""
+"""Limit for all tensors of one message, encoded and decoded.
+
+The largest ImageNet networks have activations below 13 MB.
+"""
 
 MAX_TENSORS = 128
-"""Limit for the number of tensors in one message.  A language model has two inputs and two outputs for each of its layers."""
+"""Limit for the number of tensors in one message.
+
+A language model has two inputs and two outputs for each of its layers.
+"""
 
 
 class Payload(msgspec.Struct, frozen=True, kw_only=True):
-    """Encoded tensors: one spec and one frame each, and one header each unless the codec is identity."""
+    """Encoded tensors: one spec and one frame each, and one header each unless the codec is
+    identity.
+    """
 
     specs: tuple[TensorSpec, ...] = ()
     codec: str = IDENTITY
@@ -50,18 +65,24 @@ class Unpacked(msgspec.Struct, frozen=True, kw_only=True):
 def check_fits(tensors: Sequence[np.ndarray]) -> None:
     """Raise InvalidTensor if the tensors are too many or too large for one message."""
     if len(tensors) > MAX_TENSORS:
-        raise InvalidTensor(f"one message carries at most {MAX_TENSORS} tensors, got {len(tensors)}: concatenate them, or cut elsewhere")
+        raise InvalidTensor(
+            f"one message carries at most {MAX_TENSORS} tensors, got {len(tensors)}: concatenate"
+            " them, or cut elsewhere"
+        )
+
     num_bytes = sum(map(attrgetter("nbytes"), tensors))
     if num_bytes > MAX_TENSOR_BYTES:
         raise InvalidTensor(
-            f"{format_specs(tensors)} is {num_bytes} bytes; one message carries at most {MAX_TENSOR_BYTES}: send smaller tensors"
+            f"{format_specs(tensors)} is {num_bytes} bytes; one message carries at most"
+            f" {MAX_TENSOR_BYTES}: send smaller tensors"
         )
 
 
 def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:
     """Encode tensors. Shapes and dtypes are preserved, also 0-d.
 
-    Raises InvalidDecision for an unknown codec, InvalidTensor for tensors that it cannot encode or that are too large for one message.
+    Raises InvalidDecision for an unknown codec, InvalidTensor for tensors that it cannot encode or
+    that are too large for one message.
     """
     started_s = time.perf_counter()
     check_fits(tensors)
@@ -69,6 +90,7 @@ def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:
     if codec == IDENTITY:
         frames = tuple(map(write_raw, map(np.ascontiguousarray, tensors)))
         return Payload(specs=specs, frames=frames, encode_s=time.perf_counter() - started_s)
+
     encode = find_codec(codec).encode
     encoded = [encode(tensor) for tensor in tensors]
     return Payload(
@@ -81,13 +103,21 @@ def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:
 
 
 def unpack(payload: Payload) -> Unpacked:
-    """Decode a payload. Raises MalformedMessage if its frames do not match its specifications and headers."""
+    """Decode a payload.
+
+    Raises MalformedMessage if its frames do not match its specifications and headers.
+    """
     started_s = time.perf_counter()
     if payload.codec == IDENTITY:
         tensors = list(starmap(read_raw, zip(payload.frames, payload.specs, strict=True)))
     else:
         decode = find_codec(payload.codec).decode
-        tensors = [decode(header, frame, spec) for header, frame, spec in zip(payload.headers, payload.frames, payload.specs, strict=True)]
+        tensors = [
+            decode(header, frame, spec)
+            for header, frame, spec in zip(
+                payload.headers, payload.frames, payload.specs, strict=True
+            )
+        ]
     return Unpacked(tensors=tensors, decode_s=time.perf_counter() - started_s)
 
 

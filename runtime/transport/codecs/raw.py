@@ -28,7 +28,9 @@ def make_tensor_spec(tensor: np.ndarray) -> TensorSpec:
     """Shape and dtype of an array. Raises InvalidTensor for an unsupported dtype."""
     name = _DTYPE_NAMES.get(tensor.dtype)
     if name is None:
-        raise InvalidTensor(f"unsupported dtype {tensor.dtype}; use one of {', '.join(_DTYPE_NAMES.values())}")
+        raise InvalidTensor(
+            f"unsupported dtype {tensor.dtype}; use one of {', '.join(_DTYPE_NAMES.values())}"
+        )
     return TensorSpec(shape=tensor.shape, dtype=name)
 
 
@@ -60,15 +62,23 @@ def write_raw(tensor: np.ndarray) -> Frame:
 
 
 def read_raw(frame: Frame, spec: TensorSpec) -> np.ndarray:
-    """A frame as a read-only array with this specification, without a copy. Raises MalformedMessage if the size differs."""
+    """A frame as a read-only array with this specification, without a copy.
+
+    Raises MalformedMessage if the size differs.
+    """
     dtype = _DTYPES[spec.dtype]
     expected = math.prod(spec.shape) * dtype.itemsize
     if len(frame) != expected:
-        raise MalformedMessage(f"tensor {spec.dtype}{list(spec.shape)} needs {expected} bytes, got {len(frame)}")
+        raise MalformedMessage(
+            f"tensor {spec.dtype}{list(spec.shape)} needs {expected} bytes, got {len(frame)}"
+        )
+
     try:
         return np.frombuffer(frame, dtype).reshape(spec.shape)
     except ValueError as exc:  # an empty array with other extents that numpy cannot represent
-        raise MalformedMessage(f"tensor {spec.dtype}{list(spec.shape)} is impossible: {exc}") from exc
+        raise MalformedMessage(
+            f"tensor {spec.dtype}{list(spec.shape)} is impossible: {exc}"
+        ) from exc
 
 
 # ----------------------------------------------------------------

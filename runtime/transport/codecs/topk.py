@@ -22,11 +22,16 @@ from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_m
 
 
 class TopKCodec:
-    """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to 0. Other dtypes are unchanged.
+    """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to
+    0.
 
-    Zeros are not sent. If a tensor has fewer than k other elements, for example after a ReLU, its frame is smaller and exact.
-    The frame contains the values in the order of their indices, then the indices.
-    Source: Aji & Heafield, EMNLP 2017 (arXiv:1704.05021), section 3, applied to activations instead of gradients.
+    Other dtypes are unchanged.
+
+    Zeros are not sent. If a tensor has fewer than k other elements, for example after a ReLU, its
+    frame is smaller and exact. The frame contains the values in the order of their indices, then
+    the indices.
+    Source: Aji & Heafield, EMNLP 2017 (arXiv:1704.05021), section 3, applied to activations instead
+    of gradients.
     """
 
     def __init__(self, density_percent: int) -> None:
@@ -48,10 +53,15 @@ class TopKCodec:
         if dtype not in LOSSY_DTYPES:
             get_parameters(header, AsIs)
             return read_raw(frame, spec)
+
         size = count_elements(spec)
         num_kept = get_parameters(header, Sparse).num_kept
         if num_kept > self._count_kept(size):
-            raise MalformedMessage(f"topk{self._density_percent} keeps at most {self._count_kept(size)} of {size} elements, got {num_kept}")
+            raise MalformedMessage(
+                f"topk{self._density_percent} keeps at most {self._count_kept(size)} of {size}"
+                f" elements, got {num_kept}"
+            )
+
         end = num_kept * dtype.itemsize
         values = read_raw(frame[:end], TensorSpec(shape=(num_kept,), dtype=spec.dtype))
         dense = np.zeros(size, dtype=dtype)
@@ -59,7 +69,10 @@ class TopKCodec:
         return dense.reshape(spec.shape)
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Upper bound of the frame's size. The true size depends on the number of zeros, and on the gaps between the kept elements."""
+        """Upper bound of the frame's size.
+
+        The true size depends on the number of zeros, and on the gaps between the kept elements.
+        """
         dtype = get_dtype(spec)
         size = count_elements(spec)
         if dtype not in LOSSY_DTYPES:
@@ -71,7 +84,9 @@ class TopKCodec:
 
 
 def select_largest(flat: np.ndarray, k: int) -> np.ndarray:
-    """bool [n]: the k elements with the largest magnitude, without zeros. Of equal elements the first are selected.
+    """bool [n]: the k elements with the largest magnitude, without zeros.
+
+    Of equal elements the first are selected.
 
     Raises InvalidTensor if an element is not finite.
     """
@@ -79,7 +94,10 @@ def select_largest(flat: np.ndarray, k: int) -> np.ndarray:
     if not magnitudes.size:
         return np.zeros(0, dtype=np.bool_)
     if not np.isfinite(magnitudes.max()):
-        raise InvalidTensor("topk cannot encode infinities or NaN; use fp16 or identity, or find their cause")
+        raise InvalidTensor(
+            "topk cannot encode infinities or NaN; use fp16 or identity, or find their cause"
+        )
+
     smallest_kept = np.partition(magnitudes, magnitudes.size - k)[magnitudes.size - k]
     mask: np.ndarray = magnitudes > smallest_kept
     if smallest_kept > 0:

@@ -17,28 +17,48 @@ from tests.envs.profiles import make_observation, make_profile, make_scenario
 def test_the_estimate_is_ridge_regression() -> None:
     """Mean and uncertainty equal those of the closed formula."""
     rng = np.random.default_rng(0)
-    xs, values, estimate = rng.standard_normal((20, 3)), rng.standard_normal(20), LinearEstimate(3, ridge=2.0)
+    xs, values, estimate = (
+        rng.standard_normal((20, 3)),
+        rng.standard_normal(20),
+        LinearEstimate(3, ridge=2.0),
+    )
     for x, value in zip(xs, values, strict=True):
         estimate.add(x, value)
+
     gram = xs.T @ xs + 2 * np.eye(3)
     np.testing.assert_allclose(estimate.mean(xs), xs @ np.linalg.solve(gram, xs.T @ values))
-    np.testing.assert_allclose(estimate.compute_uncertainty(xs), np.sqrt(np.diag(xs @ np.linalg.solve(gram, xs.T))))
+    np.testing.assert_allclose(
+        estimate.compute_uncertainty(xs), np.sqrt(np.diag(xs @ np.linalg.solve(gram, xs.T)))
+    )
 
 
 def test_mu_linucb_leaves_a_slow_edge() -> None:
-    """After answers that took a whole deadline each, it computes on the device, except when it must explore."""
+    """After answers that took a whole deadline each, it computes on the device, except when it must
+    explore.
+    """
     everything, _ = cost_models()
     policy, left = MuLinUCB(everything), []
     for index in range(200):
         decision = policy.decide(make_observation(request_id=index))
         left.append(decision.cuts[0] < everything.exit_ends[-1])
-        policy.observe(Outcome(request_id=index, status="ok", latency_s=everything.deadline_s, deadline_s=everything.deadline_s))
+        policy.observe(
+            Outcome(
+                request_id=index,
+                status="ok",
+                latency_s=everything.deadline_s,
+                deadline_s=everything.deadline_s,
+            )
+        )
+
     assert left[0]
     assert [index % 4 for index in range(100, 200) if left[index]] == [3] * 25  # ceil(200^0.25) = 4
 
 
 def test_linucb_begins_as_the_queue_price_and_learns() -> None:
-    """Its first decision is that of the queue price.  After bad outcomes of that decision it takes another one."""
+    """Its first decision is that of the queue price.
+
+    After bad outcomes of that decision it takes another one.
+    """
     _, action_set = cost_models()
     policy = LinUCB(action_set)
     policy.ALPHA = 0.0
@@ -46,7 +66,9 @@ def test_linucb_begins_as_the_queue_price_and_learns() -> None:
     assert first == HEURISTICS["queue-price"](action_set, action_set).decide(make_observation())
     decisions = [first]
     for index in range(1, 200):
-        policy.observe(Outcome(request_id=index - 1, status="expired", latency_s=1.0, deadline_s=1.0))
+        policy.observe(
+            Outcome(request_id=index - 1, status="expired", latency_s=1.0, deadline_s=1.0)
+        )
         decisions.append(policy.decide(make_observation(request_id=index)))
     assert len(set(decisions)) > 1
 

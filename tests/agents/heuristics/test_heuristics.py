@@ -44,7 +44,10 @@ def _policy(name: str) -> Policy:
 
 
 def _stage_sums(cut: int, exit: int) -> tuple[float, float]:
-    """Seconds on the device before the cut, and on the edge after it.  The exit's head runs with the last stage."""
+    """Seconds on the device before the cut, and on the edge after it.
+
+    The exit's head runs with the last stage.
+    """
     end = EXIT_ENDS[exit]
     device_s = sum(DEVICE_STAGE_S[:cut]) + (HEAD_S if cut == end else 0.0)
     edge_s = (sum(DEVICE_STAGE_S[cut:end]) + HEAD_S) / EDGE_SPEED if cut < end else 0.0
@@ -55,10 +58,17 @@ def _neurosurgeon_latency_s(observation: Observation, cut: int) -> float:
     device_s, edge_s = _stage_sums(cut, exit=2)
     if cut == END:
         return device_s
-    return device_s + CUT_BYTES[cut] / observation.links[0].rate_bytes_per_s + edge_s + observation.nodes[1].backlog_s
+    return (
+        device_s
+        + CUT_BYTES[cut] / observation.links[0].rate_bytes_per_s
+        + edge_s
+        + observation.nodes[1].backlog_s
+    )
 
 
-@pytest.mark.parametrize(("name", "cuts"), [("device-only", (END, END)), ("edge-only", (0, END)), ("cloud-only", (0, 0))])
+@pytest.mark.parametrize(
+    ("name", "cuts"), [("device-only", (END, END)), ("edge-only", (0, END)), ("cloud-only", (0, 0))]
+)
 def test_static_policies_use_one_tier(name: str, cuts: tuple[int, int]) -> None:
     """A static policy runs the whole fp32 model on its tier, even if that is unreachable."""
     decision = _policy(name).decide(make_observation(edge__reachable=False))
@@ -84,7 +94,9 @@ def test_with_the_cloud_as_the_server_the_wan_counts(name: str) -> None:
     policy = find_factory(f"{name} cloud")(*cost_models())
     fast = {"uplink__rate_bytes_per_s": 1e8, "wan__rate_bytes_per_s": 1e8}
     assert policy.decide(make_observation(**fast)).cuts == (0, 0)
-    assert policy.values(RawState.from_observation(make_observation(**fast | {"wan__rate_bytes_per_s": 1e2}))).argmin() == next(
+    assert policy.values(
+        RawState.from_observation(make_observation(**fast | {"wan__rate_bytes_per_s": 1e2}))
+    ).argmin() == next(
         index for index, decision in enumerate(policy.decisions) if decision.cuts == (END, END)
     )
 
@@ -93,7 +105,9 @@ def test_neurosurgeon_ignores_what_the_paper_ignores() -> None:
     """The device's queue, the link's queue and its delay do not change Neurosurgeon's decision."""
     policy = _policy("neurosurgeon")
     plain = policy.decide(make_observation())
-    loaded = make_observation(device__backlog_s=1.0, uplink__outstanding_bytes=1e6, uplink__delay_s=0.3)
+    loaded = make_observation(
+        device__backlog_s=1.0, uplink__outstanding_bytes=1e6, uplink__delay_s=0.3
+    )
     assert policy.decide(loaded) == plain
 
 
@@ -110,6 +124,7 @@ def _edgent_by_loops(observation: Observation) -> tuple[int, int]:
         if best_s <= observation.deadline_s:
             return exit, cut
         found.append((best_s, exit, cut))
+
     _, exit, cut = min(found)
     return exit, cut
 
@@ -118,7 +133,9 @@ def _edgent_by_loops(observation: Observation) -> tuple[int, int]:
 def test_edgent_takes_the_deepest_exit_in_time() -> None:
     """Edgent decides as the paper's algorithm for various bandwidths and deadlines."""
     policy, exits_taken = _policy("edgent"), set()
-    for rate, deadline_s in itertools.product(np.geomspace(2e4, 1e8, 10), (0.001, 0.01, 0.02, 0.04, 0.05, 0.3)):
+    for rate, deadline_s in itertools.product(
+        np.geomspace(2e4, 1e8, 10), (0.001, 0.01, 0.02, 0.04, 0.05, 0.3)
+    ):
         observation = make_observation(uplink__rate_bytes_per_s=float(rate), deadline_s=deadline_s)
         decision = policy.decide(observation)
         assert decision.variant == "fp32"
@@ -142,7 +159,9 @@ def test_greedy_takes_the_least_predicted_cost() -> None:
 @pytest.mark.parametrize("name", ["neurosurgeon", "edgent"])
 def test_without_the_edge_everything_stays_on_the_device(name: str) -> None:
     """If the edge is unreachable, heuristics decide for the device."""
-    decision = _policy(name).decide(make_observation(edge__reachable=False, uplink__rate_bytes_per_s=1e9))
+    decision = _policy(name).decide(
+        make_observation(edge__reachable=False, uplink__rate_bytes_per_s=1e9)
+    )
     assert decision.cuts[0] == EXIT_ENDS[decision.exit]
 
 
@@ -165,29 +184,44 @@ def test_decisions_are_plain_values() -> None:
 
 @pytest.mark.usefixtures("_as_published")
 def test_images_are_sent_in_the_fastest_format_that_is_accurate() -> None:
-    """Heuristics without codecs of their own send an image in the fastest format that costs at most one point of accuracy."""
+    """Heuristics without codecs of their own send an image in the fastest format that costs at most
+    one point of accuracy.
+    """
     profile = with_files(make_profile())
     info = profile.variants["fp32"]
     bits = info.correct["validation"]
     blurred = tuple("0" * 20 + line[20:] for line in bits)  # loses up to 10 points
     tiny = msgspec.structs.replace(
-        info.codecs["webp30"], cut_bytes=(500, *info.cut_bytes[1:]), correct={"validation": (blurred, *(bits,) * 7)}
+        info.codecs["webp30"],
+        cut_bytes=(500, *info.cut_bytes[1:]),
+        correct={"validation": (blurred, *(bits,) * 7)},
     )
-    variants = profile.variants | {"fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp1": tiny})}
+    variants = profile.variants | {
+        "fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp1": tiny})
+    }
     scenario = with_techniques(make_fixed_scenario(), Techniques(image_codecs=("webp1", "webp30")))
     model = build_cost_model(msgspec.structs.replace(profile, variants=variants), scenario)
-    observation = make_observation(file_bytes=20_000, uplink__rate_bytes_per_s=1e5, device__backlog_s=1.0)
+    observation = make_observation(
+        file_bytes=20_000, uplink__rate_bytes_per_s=1e5, device__backlog_s=1.0
+    )
     for name in ("edge-only", "neurosurgeon", "edgent"):
         assert HEURISTICS[name](model, model).decide(observation).codec == "webp30", name
-    slow = msgspec.structs.replace(info.codecs["webp30"], encode_s=dict.fromkeys(TIERS, (10.0,) * 8))
-    variants = profile.variants | {"fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp30": slow})}
+
+    slow = msgspec.structs.replace(
+        info.codecs["webp30"], encode_s=dict.fromkeys(TIERS, (10.0,) * 8)
+    )
+    variants = profile.variants | {
+        "fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp30": slow})
+    }
     model = build_cost_model(msgspec.structs.replace(profile, variants=variants), scenario)
     for name in ("edge-only", "neurosurgeon", "edgent"):
         assert HEURISTICS[name](model, model).decide(observation).codec == "identity", name
 
 
 def test_queue_price_by_hand() -> None:
-    """The rule adds 4 per second that later requests wait, so it leaves a queue earlier than greedy does."""
+    """The rule adds 4 per second that later requests wait, so it leaves a queue earlier than greedy
+    does.
+    """
     everything, _ = cost_models()
     full = {d.cuts: d for d in everything.decisions if d.exit == 2 and d.variant == "fp32"}
     device, edge = full[END, END], full[0, END]
@@ -198,11 +232,24 @@ def test_queue_price_by_hand() -> None:
     rules = {name: HEURISTICS[name](both, both) for name in ("greedy", "queue-price")}
     taken = set()
     for backlog_s in np.linspace(0, 0.2, 21):
-        observation = make_observation(arrival_rate_per_s=30.0, device__backlog_s=float(backlog_s), uplink__rate_bytes_per_s=1e5)
+        observation = make_observation(
+            arrival_rate_per_s=30.0,
+            device__backlog_s=float(backlog_s),
+            uplink__rate_bytes_per_s=1e5,
+        )
         cost = predictor.predict_one(observation).cost
-        later = 4 * 30 * np.array([((backlog_s + device_s) ** 2 - backlog_s**2) / 2, (sending_s**2 + edge_s**2) / 2])
+        later = (
+            4
+            * 30
+            * np.array(
+                [((backlog_s + device_s) ** 2 - backlog_s**2) / 2, (sending_s**2 + edge_s**2) / 2]
+            )
+        )
         decided = {name: both.find(rule.decide(observation)) for name, rule in rules.items()}
-        assert decided == {"greedy": int(cost.argmin()), "queue-price": int((cost + later).argmin())}
+        assert decided == {
+            "greedy": int(cost.argmin()),
+            "queue-price": int((cost + later).argmin()),
+        }
         taken.add(tuple(decided.values()))
     assert (0, 1) in taken
 
@@ -215,51 +262,74 @@ def test_batches_are_decided_like_single_requests(name: str) -> None:
     policy.reset(0)
     chosen = policy.choose(RawState.from_observations(observations))
     policy.reset(0)
-    assert [policy.decisions[index] for index in chosen] == [policy.decide(observation) for observation in observations]
+    assert [policy.decisions[index] for index in chosen] == [
+        policy.decide(observation) for observation in observations
+    ]
 
 
 def test_dads_balances_the_stages_at_heavy_load() -> None:
-    """With few requests the cut has the least latency; with more than its longest stage allows, the shortest longest stage."""
+    """With few requests the cut has the least latency; with more than its longest stage allows, the
+    shortest longest stage.
+    """
     policy, modes = _policy("dads"), set()
     for rate, arrivals in itertools.product((8.5e4, 9e4, 1e6, 1e7), (0.1, 1000.0)):
         stages = []
         for cut in range(END + 1):
             device_s, edge_s = _stage_sums(cut, exit=2)
             stages.append((device_s, CUT_BYTES[cut] / rate if cut < END else 0.0, edge_s))
-        fastest, balanced = (min(range(END + 1), key=lambda cut: combine(stages[cut])) for combine in (sum, max))
-        decided = policy.decide(make_observation(uplink__rate_bytes_per_s=float(rate), arrival_rate_per_s=arrivals))
+        fastest, balanced = (
+            min(range(END + 1), key=lambda cut: combine(stages[cut])) for combine in (sum, max)
+        )
+        decided = policy.decide(
+            make_observation(uplink__rate_bytes_per_s=float(rate), arrival_rate_per_s=arrivals)
+        )
         assert decided.cuts == (fastest if arrivals < 1 else balanced, END)
         modes.add(fastest == balanced)
     assert modes == {True, False}
 
 
 def test_the_bandwidth_threshold_is_where_the_edge_gets_cheaper() -> None:
-    """Of two decisions, the one that costs less on an idle system is taken on both sides of the threshold."""
+    """Of two decisions, the one that costs less on an idle system is taken on both sides of the
+    threshold.
+    """
     everything, _ = cost_models()
     full = {d.cuts: d for d in everything.decisions if d.exit == 2 and d.variant == "fp32"}
     both = everything.restrict([full[END, END], full[0, END]])
     policy = BandwidthThreshold(both)
-    delays = {"uplink__delay_s": both.uplink.delay_s, "wan__delay_s": both.wan.delay_s, "deadline_s": both.deadline_s}
+    delays = {
+        "uplink__delay_s": both.uplink.delay_s,
+        "wan__delay_s": both.wan.delay_s,
+        "deadline_s": both.deadline_s,
+    }
     for factor, cuts in ((0.9, (END, END)), (1.1, (0, END))):
-        observation = make_observation(uplink__rate_bytes_per_s=factor * policy.threshold_bytes_per_s, **delays)
+        observation = make_observation(
+            uplink__rate_bytes_per_s=factor * policy.threshold_bytes_per_s, **delays
+        )
         assert policy.decide(observation).cuts == cuts
-        assert both.decisions[int(Predictor(both).predict_one(observation).cost.argmin())].cuts == cuts
+        assert (
+            both.decisions[int(Predictor(both).predict_one(observation).cost.argmin())].cuts == cuts
+        )
 
 
 @pytest.mark.usefixtures("_as_published")
 def test_extended_rules_use_every_candidate() -> None:
-    """Extended Neurosurgeon is greedy without what it ignores; extended Edgent takes the most accurate candidate in time."""
+    """Extended Neurosurgeon is greedy without what it ignores; extended Edgent takes the most
+    accurate candidate in time.
+    """
     _, action_set = cost_models()
     predictor = Predictor(action_set)
     ignored = {"device__backlog_s": 0.0, "uplink__outstanding_bytes": 0}
     busy = {"device__backlog_s": 0.3, "uplink__outstanding_bytes": 100_000}
     for rate, deadline_s in itertools.product(np.geomspace(2e4, 1e7, 9), (0.01, 0.05, 0.3)):
         given = {"uplink__rate_bytes_per_s": float(rate), "deadline_s": deadline_s}
-        assert _policy("neurosurgeon-extended").decide(make_observation(**given, **busy)) == _policy("greedy").decide(
-            make_observation(**given, **ignored)
-        )
+        assert _policy("neurosurgeon-extended").decide(
+            make_observation(**given, **busy)
+        ) == _policy("greedy").decide(make_observation(**given, **ignored))
         got = predictor.predict_one(make_observation(**given))
-        decided, error = action_set.find(_policy("edgent-extended").decide(make_observation(**given))), action_set.mean("expected_error")
+        decided, error = (
+            action_set.find(_policy("edgent-extended").decide(make_observation(**given))),
+            action_set.mean("expected_error"),
+        )
         in_time = got.latency_s <= deadline_s
         if in_time.any():
             assert error[decided] == error[in_time].min()
@@ -268,14 +338,27 @@ def test_extended_rules_use_every_candidate() -> None:
 
 
 def test_the_receding_horizon_lets_queues_grow_and_shrink() -> None:
-    """Two decisions that keep a tier busy longer than the gap between requests leave a queue; the plan's cost is the sum over requests."""
+    """Two decisions that keep a tier busy longer than the gap between requests leave a queue; the
+    plan's cost is the sum over requests.
+    """
     _, action_set = cost_models()
-    on_device = next(d for d in action_set.decisions if d.cuts == (END, END) and d.exit == 2 and d.variant == "fp32")
+    on_device = next(
+        d
+        for d in action_set.decisions
+        if d.cuts == (END, END) and d.exit == 2 and d.variant == "fp32"
+    )
     only = action_set.restrict([on_device])
     policy, device_s, gap_s = RecedingHorizon(only), only.device_s[0], 0.01
-    observation = make_observation(arrival_rate_per_s=1 / gap_s, device__backlog_s=0.005, deadline_s=only.deadline_s)
+    observation = make_observation(
+        arrival_rate_per_s=1 / gap_s, device__backlog_s=0.005, deadline_s=only.deadline_s
+    )
     backlogs = [0.005 + index * (device_s - gap_s) for index in range(NUM_LATER + 1)]
-    costs = [Predictor(only).predict_one(make_observation(device__backlog_s=each, deadline_s=only.deadline_s)).cost[0] for each in backlogs]
+    costs = [
+        Predictor(only)
+        .predict_one(make_observation(device__backlog_s=each, deadline_s=only.deadline_s))
+        .cost[0]
+        for each in backlogs
+    ]
     assert policy.values(RawState.from_observation(observation))[0, 0] == pytest.approx(sum(costs))
 
 
@@ -286,18 +369,27 @@ def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() 
     raw = RawState.from_observation(make_observation(deadline_s=action_set.deadline_s))
     free, own_free = policy.values(raw)[0, 0], policy.predictor.run(raw).cost[0, 0]
     raw.prices = np.array([[0.0], [1e-4], [0.0]])
-    assert policy.values(raw)[0, 0] - free == pytest.approx((NUM_LATER + 1) * (policy.predictor.run(raw).cost[0, 0] - own_free), rel=1e-3)
+    assert policy.values(raw)[0, 0] - free == pytest.approx(
+        (NUM_LATER + 1) * (policy.predictor.run(raw).cost[0, 0] - own_free), rel=1e-3
+    )
 
 
 @pytest.fixture
 def _as_published(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mask only the forbidden decisions."""
-    monkeypatch.setattr(Pruning, "find_unpruned", lambda self, raw, timeline: self._predictor.find_allowed(raw, timeline).T)
+    monkeypatch.setattr(
+        Pruning,
+        "find_unpruned",
+        lambda self, raw, timeline: self._predictor.find_allowed(raw, timeline).T,
+    )
 
 
 @pytest.mark.parametrize("name", ["neurosurgeon", "edgent", "dads", "offload-unless-full"])
 def test_a_baseline_leaves_a_full_uplink(name: str) -> None:
-    idle, full = (make_observation(uplink__rate_bytes_per_s=1e7, uplink__outstanding_bytes=num_bytes) for num_bytes in (0, 1e8))
+    idle, full = (
+        make_observation(uplink__rate_bytes_per_s=1e7, uplink__outstanding_bytes=num_bytes)
+        for num_bytes in (0, 1e8)
+    )
     assert _policy(name).decide(idle).cuts[0] == 0
     decision = _policy(name).decide(full)
     assert decision.cuts[0] == EXIT_ENDS[decision.exit]

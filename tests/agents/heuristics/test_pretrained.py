@@ -53,7 +53,8 @@ def test_the_scenarios_cover_all_actions_and_kinds_of_site() -> None:
             "exact": not scenario.lossy.named,
             "privacy": scenario.workload.max_similarity < 1,
             "large fleet": scenario.topology.num_devices >= 16,
-            "fast server": profile.machines["device"].full_model_s > 20 * profile.machines["edge"].full_model_s,
+            "fast server": profile.machines["device"].full_model_s
+            > 20 * profile.machines["edge"].full_model_s,
             "soft SLO": scenario.workload.soft_slo,
         }
         counts.update(traits)
@@ -63,9 +64,19 @@ def test_the_scenarios_cover_all_actions_and_kinds_of_site() -> None:
 
 
 @pytest.mark.parametrize(("log_price", "sign"), [(3.0, -1), (5.0, 1)])
-def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(log_price: float, sign: int) -> None:
-    """The network prices the predicted cost, and the time on the edge. The fleet costs least at a log price of about 4."""
-    settings = ["topology.num_devices=32", "workload.num_requests=16", "workload.rate_per_s=16", "workload.burst_rate_per_s=18"]
+def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(
+    log_price: float, sign: int
+) -> None:
+    """The network prices the predicted cost, and the time on the edge.
+
+    The fleet costs least at a log price of about 4.
+    """
+    settings = [
+        "topology.num_devices=32",
+        "workload.num_requests=16",
+        "workload.rate_per_s=16",
+        "workload.burst_rate_per_s=18",
+    ]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
     drawn = DrawnScenario(scenario, profile, profile.list_tier_decisions("int8")[:2])
     shape, arrays = price_first_feature(SHAPE)
@@ -74,34 +85,58 @@ def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(log_price: 
     experience = vary_prices(drawn, ScoringNetwork(shape, arrays), np.random.default_rng(0))
     assert experience is not None
     samples = experience.decisions
-    assert (samples["weights"] * samples["candidates"][:, :, CANDIDATE["edge_s"]]).sum().sign() == sign
+    assert (
+        samples["weights"] * samples["candidates"][:, :, CANDIDATE["edge_s"]]
+    ).sum().sign() == sign
 
 
 @pytest.mark.long
 def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
     """Both have the same shapes, and give no weight to the ignored features."""
-    pretrain([load_shipped_profile("digits-cnn")], num_rounds=1, num_shown=2, num_judged=1, seed=0, path=tmp_path / "weights")
+    pretrain(
+        [load_shipped_profile("digits-cnn")],
+        num_rounds=1,
+        num_shown=2,
+        num_judged=1,
+        seed=0,
+        path=tmp_path / "weights",
+    )
     trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
-    assert {name: array.shape for name, array in trained.items()} == {name: array.shape for name, array in installed.items()}
+    assert {name: array.shape for name, array in trained.items()} == {
+        name: array.shape for name, array in installed.items()
+    }
     for arrays in (trained, installed):
-        assert arrays["state_weight"].any(axis=0).tolist() == [field.name not in IGNORED for field in STATE_FIELDS]
+        assert arrays["state_weight"].any(axis=0).tolist() == [
+            field.name not in IGNORED for field in STATE_FIELDS
+        ]
 
 
 def test_prices_in_other_units_change_no_decision() -> None:
     """All weights of the objective times 7 mean the same problem."""
     scenario, profile = resolve("congested", None)
     model = build_action_set_costs(scenario, profile)
-    dearer = {name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__}
-    other = msgspec.structs.replace(model, objective=msgspec.structs.replace(model.objective, **dearer))
+    dearer = {
+        name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__
+    }
+    other = msgspec.structs.replace(
+        model, objective=msgspec.structs.replace(model.objective, **dearer)
+    )
     states = sample_states(model, 200, np.random.default_rng(0))
-    np.testing.assert_array_equal(make_pretrained_policy(model).choose(states), make_pretrained_policy(other).choose(states))
+    np.testing.assert_array_equal(
+        make_pretrained_policy(model).choose(states), make_pretrained_policy(other).choose(states)
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["calm", "cellular", "congested"])
 def test_it_is_about_as_good_as_the_rule_anywhere(name: str) -> None:
-    """Where it was never trained, it costs at most 2 % more than the queue price with its usual factors."""
+    """Where it was never trained, it costs at most 2 % more than the queue price with its usual
+    factors.
+    """
     scenario, profile = resolve(name, None)
     held_out = HeldOut(scenario, profile, None, 48)
-    rule, learned = (held_out.evaluate_policy(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_pretrained_policy))
+    rule, learned = (
+        held_out.evaluate_policy(policy(held_out.cost_model)).mean()
+        for policy in (QueuePrice, make_pretrained_policy)
+    )
     assert learned < 1.02 * rule

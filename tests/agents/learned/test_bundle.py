@@ -15,7 +15,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.numpy import save
 
-from drlctl.agents.learned.bundle import MANIFEST_NAME, MAX_MANIFEST_BYTES, WEIGHTS_NAME, BundleManifest, load_bundle, save_bundle
+from drlctl.agents.learned.bundle import (
+    MANIFEST_NAME,
+    MAX_MANIFEST_BYTES,
+    WEIGHTS_NAME,
+    BundleManifest,
+    load_bundle,
+    save_bundle,
+)
 from drlctl.envs.cost.model import PER_EXIT_PATH
 from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle
@@ -38,7 +45,9 @@ def _reseal(path: Path, **changes: Any) -> None:
     # The loader computes the digest from the decoded manifest.
     decoded = msgspec.convert(manifest, BundleManifest)
     digest = hashlib.sha256(msgspec.json.encode(decoded, order="deterministic")).hexdigest()
-    (path / MANIFEST_NAME).write_bytes(msgspec.json.encode(msgspec.structs.replace(decoded, digest=digest)))
+    (path / MANIFEST_NAME).write_bytes(
+        msgspec.json.encode(msgspec.structs.replace(decoded, digest=digest))
+    )
 
 
 def _reseal_weights(path: Path, arrays: dict[str, np.ndarray]) -> None:
@@ -58,7 +67,9 @@ def test_a_bundle_comes_back_as_it_was_saved(tmp_path: Path) -> None:
 
 
 def test_missing_objective_weights_get_their_defaults(path: Path) -> None:
-    """An objective weight that is missing in an old manifest gets its default, but a field removed after writing is detected."""
+    """An objective weight that is missing in an old manifest gets its default, but a field removed
+    after writing is detected.
+    """
     manifest = json.loads((path / MANIFEST_NAME).read_bytes())
     weights = manifest["cost_model"]["objective"]
     del weights["wan_per_byte"]
@@ -73,7 +84,9 @@ def test_missing_objective_weights_get_their_defaults(path: Path) -> None:
 def test_replacing_leaves_exactly_the_new_bundle(path: Path) -> None:
     """Saving over an old bundle leaves only the new one's two files."""
     save_bundle(make_bundle(seed=9), path)
-    np.testing.assert_array_equal(load_bundle(path).arrays["hidden_weight"], make_bundle(seed=9).arrays["hidden_weight"])
+    np.testing.assert_array_equal(
+        load_bundle(path).arrays["hidden_weight"], make_bundle(seed=9).arrays["hidden_weight"]
+    )
     assert sorted(entry.name for entry in path.iterdir()) == [MANIFEST_NAME, WEIGHTS_NAME]
     assert [entry.name for entry in path.parent.iterdir()] == ["bundle"]
 
@@ -95,7 +108,9 @@ def test_flipped_bits_never_change_a_loaded_bundle(path: Path) -> None:
             except InvalidBundle:
                 continue
             assert loaded.manifest == original.manifest, f"{name} byte {offset}"
-            assert all((loaded.arrays[key] == array).all() for key, array in original.arrays.items())
+            assert all(
+                (loaded.arrays[key] == array).all() for key, array in original.arrays.items()
+            )
         (path / name).write_bytes(data)
 
 
@@ -113,7 +128,10 @@ def test_invalid_cost_models_are_refused(path: Path, field: str) -> None:
     wrong = WRONG[field]
     if field in PER_EXIT_PATH:
         wrong = (*wrong, *getattr(manifest.cost_model, field)[1:])  # type: ignore[misc]
-    facts = json.loads(msgspec.json.encode(manifest.cost_model)) | {field: msgspec.to_builtins(wrong)}
+
+    facts = json.loads(msgspec.json.encode(manifest.cost_model)) | {
+        field: msgspec.to_builtins(wrong)
+    }
     text = json.loads(msgspec.json.encode(manifest)) | {"cost_model": facts}
     (path / MANIFEST_NAME).write_text(json.dumps(text))
     with pytest.raises(InvalidBundle, match="cost model"):
@@ -134,7 +152,9 @@ def test_differences_to_the_training_scenario_are_listed() -> None:
     every, _ = cost_models()
     bundle = make_bundle()
     assert bundle.compare_origin("congested", every) == []
-    dearer = msgspec.structs.replace(every, objective=msgspec.structs.replace(every.objective, latency_per_s=8.0))
+    dearer = msgspec.structs.replace(
+        every, objective=msgspec.structs.replace(every.objective, latency_per_s=8.0)
+    )
     assert bundle.compare_origin("calm", dearer) == [
         "the bundle was trained for scenario 'congested', here it is 'calm'",
         "the bundle was trained for objective.latency_per_s = 4, here it is 8",
@@ -157,7 +177,9 @@ def test_truncated_files_are_refused(path: Path, name: str, size: int) -> None:
     max_leaves=20,
 ).map(lambda value: json.dumps(value).encode()))  # fmt: skip
 @settings(max_examples=150)
-def test_garbage_manifests_are_refused(tmp_path_factory: pytest.TempPathFactory, garbage: bytes) -> None:
+def test_garbage_manifests_are_refused(
+    tmp_path_factory: pytest.TempPathFactory, garbage: bytes
+) -> None:
     """Any bytes that are no manifest raise InvalidBundle."""
     path = tmp_path_factory.mktemp("garbage")
     (path / MANIFEST_NAME).write_bytes(garbage)
@@ -166,13 +188,23 @@ def test_garbage_manifests_are_refused(tmp_path_factory: pytest.TempPathFactory,
         load_bundle(path)
 
 
-_JSON = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.just([]) | st.just({})
+_JSON = (
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats()
+    | st.text(max_size=5)
+    | st.just([])
+    | st.just({})
+)
 
 
 @pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=150)
-def test_manifests_with_one_wrong_value_are_refused(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_manifests_with_one_wrong_value_are_refused(
+    tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
+) -> None:
     """A manifest with one replaced value is refused, or loads unchanged if the value is equivalent."""
     path = tmp_path_factory.mktemp("wrong") / "bundle"
     saved = save_bundle(make_bundle(), path)
@@ -184,6 +216,7 @@ def test_manifests_with_one_wrong_value_are_refused(tmp_path_factory: pytest.Tem
         inner[data.draw(st.sampled_from(sorted(inner)))] = value
     else:
         manifest[key] = value
+
     (path / MANIFEST_NAME).write_bytes(json.dumps(manifest).encode())
     try:
         loaded = load_bundle(path)
@@ -208,7 +241,9 @@ def test_deeply_nested_manifests_are_refused(path: Path) -> None:
         ({"weights_sha256": "0" * 64}, "corrupt"),
     ],
 )
-def test_mismatching_manifests_are_refused(path: Path, changes: dict[str, Any], message: str) -> None:
+def test_mismatching_manifests_are_refused(
+    path: Path, changes: dict[str, Any], message: str
+) -> None:
     """The error names the field that does not match."""
     _reseal(path, **changes)
     with pytest.raises(InvalidBundle, match=message):
@@ -242,6 +277,7 @@ def test_wrong_tensors_are_refused_even_with_the_right_digest(path: Path, damage
             arrays["hidden_weight"][0, 0] = np.nan
         case "inf":
             arrays["hidden_weight"][0, 0] = np.inf
+
     _reseal_weights(path, arrays)
     with pytest.raises(InvalidBundle, match=r"tensors|hidden_"):
         load_bundle(path)

@@ -25,7 +25,9 @@ NUM_RECORDED = 2000
 
 @pytest.mark.slow
 def test_deployed_and_trained_network_decide_alike_on_recorded_observations() -> None:
-    """On 2,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
+    """On 2,000 observations, the numpy and torch networks choose the same candidate, except when
+    two scores are equal up to rounding.
+    """
     bundle = make_bundle(seed=5)
     scorer = CandidateScorer(bundle.manifest.network)
     scorer.load(bundle.arrays)
@@ -33,11 +35,17 @@ def test_deployed_and_trained_network_decide_alike_on_recorded_observations() ->
     _, cost_model = cost_models()
     observations = record_observations(NUM_RECORDED)
     features = Encoder(cost_model).encode(RawState.from_observations(observations))
-    tensors = {name: torch.as_tensor(array.astype(np.float32)) for name, array in features.as_dict().items()}
+    tensors = {
+        name: torch.as_tensor(array.astype(np.float32))
+        for name, array in features.as_dict().items()
+    }
     with torch.no_grad():
         scores = scorer(tensors).numpy()
+
     expected = scores.argmax(axis=1)
-    decided = np.array([cost_model.find(policy.decide(observation)) for observation in observations])
+    decided = np.array(
+        [cost_model.find(policy.decide(observation)) for observation in observations]
+    )
     rows = np.flatnonzero(decided != expected)
     gaps = scores[rows, expected[rows]] - scores[rows, decided[rows]]
     assert len(rows) <= NUM_RECORDED // 1000
@@ -62,7 +70,9 @@ BundlePolicy(load_bundle(Path({str(tmp_path / "bundle")!r}))).decide(observation
 print(sorted(name for name in sys.modules if name.split(".")[0] in ("torch", "stable_baselines3", "pickle")))
 """
     root = Path(__file__).resolve().parents[3]
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=root, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, cwd=root, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert "torch" not in done.stdout
     assert "stable_baselines3" not in done.stdout
@@ -74,7 +84,9 @@ def test_another_model_gets_no_decision() -> None:
         BundlePolicy(make_bundle()).decide(make_observation(model="another"))
 
 
-@pytest.mark.parametrize(("name", "value"), [("output_weight", np.nan), ("hidden_bias", np.nan), ("output_bias", np.nan)])
+@pytest.mark.parametrize(
+    ("name", "value"), [("output_weight", np.nan), ("hidden_bias", np.nan), ("output_bias", np.nan)]
+)
 def test_weights_that_are_not_finite_get_no_decision(name: str, value: float) -> None:
     """A network with NaN weights raises NoDecision."""
     bundle = make_bundle()

@@ -6,7 +6,12 @@ import numpy as np
 import pytest
 import torch
 
-from drlctl.agents.learned.network import MASKED_LOGIT, NetworkShape, ScoringNetwork, price_first_feature
+from drlctl.agents.learned.network import (
+    MASKED_LOGIT,
+    NetworkShape,
+    ScoringNetwork,
+    price_first_feature,
+)
 from drlctl.agents.training.scoring import CandidateScorer, standardise
 
 
@@ -34,15 +39,22 @@ def _features(rng: np.random.Generator, num: int, candidates: int = 48) -> dict[
 @pytest.mark.slow
 @pytest.mark.parametrize("activation", ["tanh", "relu"])
 def test_numpy_and_torch_agree_on_every_score(activation: str) -> None:
-    """Scores agree to float32 accuracy, and so does the best candidate unless two scores differ only by rounding."""
+    """Scores agree to float32 accuracy, and so does the best candidate unless two scores differ
+    only by rounding.
+    """
     scorer = _scorer(activation)
     network = ScoringNetwork(scorer.shape, scorer.arrays())
     features = _features(np.random.default_rng(1), 2000)
     with torch.no_grad():
-        expected = scorer({name: torch.as_tensor(array) for name, array in features.items()}).numpy()
+        expected = scorer(
+            {name: torch.as_tensor(array) for name, array in features.items()}
+        ).numpy()
+
     batch = network.compute_logits(features["state"], features["candidates"], features["mask"])
     np.testing.assert_allclose(batch, expected, rtol=1e-4, atol=1e-4)
-    singles = np.stack([network.compute_logits(*row).copy() for row in zip(*features.values(), strict=True)])
+    singles = np.stack(
+        [network.compute_logits(*row).copy() for row in zip(*features.values(), strict=True)]
+    )
     np.testing.assert_allclose(singles, expected, rtol=1e-4, atol=1e-4)
 
 
@@ -69,7 +81,10 @@ def test_a_score_is_minus_the_priced_features() -> None:
 @pytest.mark.slow
 def test_weights_mean_the_same_under_any_standardisation() -> None:
     """A scorer that was fitted to other inputs scores as the one whose weights it loads."""
-    features = {name: torch.as_tensor(array) for name, array in _features(np.random.default_rng(4), 200).items()}
+    features = {
+        name: torch.as_tensor(array)
+        for name, array in _features(np.random.default_rng(4), 200).items()
+    }
     first, second = _scorer("relu"), _scorer("relu")
     standardise(first, features | {"state": 3 * features["state"] + 1})
     standardise(second, features | {"candidates": features["candidates"] / 5 - 2})

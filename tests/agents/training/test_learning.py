@@ -26,8 +26,15 @@ def _ppo(seed: int) -> BaseAlgorithm:
 
 
 def _dqn(seed: int) -> BaseAlgorithm:
-    bolder = {"exploration_sharpness": 10.0, "learning_rate": 1e-3, "batch_size": 256, "gradient_steps": 2}
-    config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000, **bolder)
+    bolder = {
+        "exploration_sharpness": 10.0,
+        "learning_rate": 1e-3,
+        "batch_size": 256,
+        "gradient_steps": 2,
+    }
+    config = DQNConfig(
+        gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000, **bolder
+    )
     return make_dqn(scale_rewards(SharedQueue(64), config.reward_scale), config, seed)
 
 
@@ -43,7 +50,9 @@ def test_greedy_is_far_from_the_optimum() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [_ppo, pytest.param(_dqn, marks=pytest.mark.long)], ids=["ppo", "dqn"])
+@pytest.mark.parametrize(
+    "make", [_ppo, pytest.param(_dqn, marks=pytest.mark.long)], ids=["ppo", "dqn"]
+)
 @pytest.mark.timeout(120)
 def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-def]
     """A trained agent's cost is within 3 % of the optimum."""
@@ -55,4 +64,6 @@ def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-de
 
 def test_the_learning_rate_falls_from_its_start_to_its_final_fraction() -> None:
     compute_rate = make_linear_schedule(0.4, 0.25)
-    assert [compute_rate(remaining) for remaining in (1.0, 0.5, 0.0)] == pytest.approx([0.4, 0.25, 0.1])
+    assert [compute_rate(remaining) for remaining in (1.0, 0.5, 0.0)] == pytest.approx(
+        [0.4, 0.25, 0.1]
+    )

@@ -17,12 +17,16 @@ pytestmark = pytest.mark.slow
 
 def make_pairs(*settings: str) -> RequestEnv:
     env = OffloadVectorEnv(
-        *resolve(load_scenario("congested", settings=["workload.num_requests=5", *settings]), None), 4, autoreset_mode="SameStep"
+        *resolve(load_scenario("congested", settings=["workload.num_requests=5", *settings]), None),
+        4,
+        autoreset_mode="SameStep",
     )
     return RequestEnv(env, env.cost_model, group_size=2)
 
 
-@pytest.mark.parametrize("settings", [(), ("topology.edge.batching.max_batch=4",)], ids=["compiled", "event-driven"])
+@pytest.mark.parametrize(
+    "settings", [(), ("topology.edge.batching.max_batch=4",)], ids=["compiled", "event-driven"]
+)
 def test_a_group_stays_together_in_later_episodes(settings: tuple[str, ...]) -> None:
     env = make_pairs(*settings)
     env.reset(seed=0)

@@ -29,7 +29,9 @@ def _ppo() -> BaseAlgorithm:
 
 
 def _dqn() -> BaseAlgorithm:
-    config = DQNConfig(buffer_size=500, learning_starts=20, batch_size=16, exploration_sharpness=10.0)
+    config = DQNConfig(
+        buffer_size=500, learning_starts=20, batch_size=16, exploration_sharpness=10.0
+    )
     return make_dqn(SB3VecEnv(SharedQueue(4)), config, seed=0)
 
 
@@ -55,7 +57,10 @@ def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> Non
     agent.save(tmp_path / "agent.zip")
     loaded = type(agent).load(tmp_path / "agent.zip", device="cpu")
     features = shared_queue.features(BACKLOGS)
-    np.testing.assert_array_equal(agent.predict(features, deterministic=True)[0], loaded.predict(features, deterministic=True)[0])
+    np.testing.assert_array_equal(
+        agent.predict(features, deterministic=True)[0],
+        loaded.predict(features, deterministic=True)[0],
+    )
     for name, array in get_scorer(agent).arrays().items():
         np.testing.assert_array_equal(array, get_scorer(loaded).arrays()[name])
 
@@ -78,7 +83,9 @@ def test_exploring_tries_every_allowed_candidate() -> None:
 
 
 def test_masks_leave_probabilities_entropy_and_values_finite() -> None:
-    """A masked candidate has probability 0, and all outputs are finite, even with a single allowed candidate."""
+    """A masked candidate has probability 0, and all outputs are finite, even with a single allowed
+    candidate.
+    """
     agent = _ppo()
     assert isinstance(agent, PPO)
     features = _masked()

@@ -34,14 +34,18 @@ from tests.agents.scenarios import short_scenario
 from tests.envs.profiles import make_profile
 
 SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
-SMALL_DQN = DQNConfig(buffer_size=2000, learning_starts=100, batch_size=32, gradient_steps=1, learning_rate=0.02)
+SMALL_DQN = DQNConfig(
+    buffer_size=2000, learning_starts=100, batch_size=32, gradient_steps=1, learning_rate=0.02
+)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _pool_is_small() -> Iterator[None]:
     """Drawing the usual number of episodes in advance takes longer than these trainings."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("drlctl.agents.training.train.OffloadVectorEnv", partial(OffloadVectorEnv, pool_size=16))
+        patch.setattr(
+            "drlctl.agents.training.train.OffloadVectorEnv", partial(OffloadVectorEnv, pool_size=16)
+        )
         yield
 
 
@@ -55,7 +59,14 @@ def _train(out_dir: Path, algo: Algorithm = "ppo", seed: int = 1, **changes: obj
         "num_evaluations": 2,
         "num_held_out": 4,
     }
-    return train(scenario, make_profile(scenario), algo=algo, seed=seed, out_dir=out_dir, **{**arguments, **changes})  # type: ignore[arg-type]
+    return train(
+        scenario,
+        make_profile(scenario),
+        algo=algo,
+        seed=seed,
+        out_dir=out_dir,
+        **{**arguments, **changes},
+    )  # type: ignore[arg-type]
 
 
 class Run(NamedTuple):
@@ -72,7 +83,12 @@ def run(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     """A short run of each algorithm, shared by the tests that do not change it."""
     folder = tmp_path_factory.mktemp("run") / request.param
     shares: list[float] = []
-    return Run(request.param, folder, _train(folder, request.param, progress=lambda _, share: shares.append(share)), shares)
+    return Run(
+        request.param,
+        folder,
+        _train(folder, request.param, progress=lambda _, share: shares.append(share)),
+        shares,
+    )
 
 
 @pytest.mark.slow
@@ -105,17 +121,35 @@ def _held_out() -> HeldOut:
 @pytest.mark.slow
 def test_only_fine_tuning_starts_as_the_pretrained(run: Run, tmp_path: Path) -> None:
     held_out = _held_out()
-    pretrained = pytest.approx(held_out.evaluate_policy(make_pretrained_policy(held_out.cost_model)).mean())
-    assert _train(tmp_path, run.algo, timesteps=128, fine_tune=True).curve[0].learned_cost == pretrained
+    pretrained = pytest.approx(
+        held_out.evaluate_policy(make_pretrained_policy(held_out.cost_model)).mean()
+    )
+    assert (
+        _train(tmp_path, run.algo, timesteps=128, fine_tune=True).curve[0].learned_cost
+        == pretrained
+    )
     assert run.result.curve[0].learned_cost != pretrained
 
 
 @pytest.mark.long
 def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
     """The curve's first point is that of the network before any step of PPO."""
-    settings = ["topology.num_devices=16", "workload.num_requests=30", "workload.rate_per_s=12", "training.varied_share=0"]
+    settings = [
+        "topology.num_devices=16",
+        "workload.num_requests=30",
+        "workload.rate_per_s=12",
+        "training.varied_share=0",
+    ]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
-    result = train(scenario, profile, timesteps=4096, fine_tune=True, num_held_out=8, num_evaluations=1, out_dir=tmp_path)
+    result = train(
+        scenario,
+        profile,
+        timesteps=4096,
+        fine_tune=True,
+        num_held_out=8,
+        num_evaluations=1,
+        out_dir=tmp_path,
+    )
     assert result.curve[0].learned_cost < 0.99 * result.bundle.manifest.scores["pretrained"]
 
 
@@ -128,14 +162,23 @@ def test_fine_tuning_refuses_another_network(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_bundle_is_the_network_that_was_scored(run: Run) -> None:
     bundle = load_bundle(run.folder / BUNDLE_NAME)
-    assert _held_out().evaluate_policy(BundlePolicy(bundle)).mean() == pytest.approx(bundle.manifest.scores["learned"])
+    assert _held_out().evaluate_policy(BundlePolicy(bundle)).mean() == pytest.approx(
+        bundle.manifest.scores["learned"]
+    )
 
 
 @pytest.mark.slow
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
-    assert scores.keys() == {"pretrained", "greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
+    assert scores.keys() == {
+        "pretrained",
+        "greedy",
+        "learned",
+        "queue-price",
+        "learned, varied",
+        "queue-price, varied",
+    }
     assert np.isfinite(list(scores.values())).all()
 
 
@@ -149,7 +192,9 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_the_best_network_is_kept_even_if_the_heuristic_is_better(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_best_network_is_kept_even_if_the_heuristic_is_better(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     own = [-90, -50, -20, -19, -30]
     varied = [-90, -50, -20, -90, -30]
     savings = iter([each for pair in zip(own, varied, strict=True) for each in pair])
@@ -159,10 +204,13 @@ def test_the_best_network_is_kept_even_if_the_heuristic_is_better(tmp_path: Path
         return (
             costs(held_out, choose)
             if choose
-            else held_out.evaluate_policy(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
+            else held_out.evaluate_policy(QueuePrice(held_out.cost_model))
+            - np.array(next(savings)) / 1000
         )
 
-    monkeypatch.setattr("drlctl.agents.training.eval_callback.make_action_selector", lambda *_: None)
+    monkeypatch.setattr(
+        "drlctl.agents.training.eval_callback.make_action_selector", lambda *_: None
+    )
     monkeypatch.setattr(HeldOut, "costs", scripted)
     result = _train(tmp_path, num_evaluations=4)
     assert [point.is_best for point in result.curve] == [True, True, True, False, False]
@@ -195,15 +243,26 @@ def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
 
 @pytest.mark.slow
 def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> None:
-    """A run is resumed if its checkpoint names a module that does not exist.  A damaged checkpoint is a typed error."""
+    """A run is resumed if its checkpoint names a module that does not exist.
+
+    A damaged checkpoint is a typed error.
+    """
     shutil.copytree(run.folder, tmp_path, dirs_exist_ok=True)
-    with zipfile.ZipFile(run.folder / CHECKPOINT_NAME) as saved, zipfile.ZipFile(tmp_path / CHECKPOINT_NAME, "w") as changed:
+    with (
+        zipfile.ZipFile(run.folder / CHECKPOINT_NAME) as saved,
+        zipfile.ZipFile(tmp_path / CHECKPOINT_NAME, "w") as changed,
+    ):
         data = json.loads(saved.read("data"))
         for value in data.values():
-            if isinstance(value, dict) and b"drlctl" in (pickled := base64.b64decode(value.get(":serialized:", ""))):
-                value[":serialized:"] = base64.b64encode(pickled.replace(b"drlctl", b"absent")).decode()
+            if isinstance(value, dict) and b"drlctl" in (
+                pickled := base64.b64decode(value.get(":serialized:", ""))
+            ):
+                value[":serialized:"] = base64.b64encode(
+                    pickled.replace(b"drlctl", b"absent")
+                ).decode()
         for name in saved.namelist():
             changed.writestr(name, json.dumps(data) if name == "data" else saved.read(name))
+
     assert _train(tmp_path, run.algo, resume=True).curve == run.result.curve
     (tmp_path / CHECKPOINT_NAME).write_bytes(b"damaged")
     with pytest.raises(InvalidInput, match="train again without --resume"):

@@ -22,8 +22,12 @@ from tests.envs.profiles import make_profile
 def test_ppo_trains_with_batching(tmp_path: Path) -> None:
     """PPO trains in a scenario with batching, which needs the event-driven simulator."""
     scenario = short_scenario(20)
-    edge = msgspec.structs.replace(scenario.topology.edge, batching=BatchingConfig(max_batch=4, fixed_fraction=0.5))
-    batching = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
+    edge = msgspec.structs.replace(
+        scenario.topology.edge, batching=BatchingConfig(max_batch=4, fixed_fraction=0.5)
+    )
+    batching = msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge)
+    )
     assert list_event_driven_features(batching)
     result = train(
         batching,

@@ -22,22 +22,31 @@ pytestmark = pytest.mark.slow
 def _short(num_requests: int) -> ProfiledScenario:
     scenario, profile = resolve("congested", None)
     return ProfiledScenario(
-        msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=num_requests)), profile
+        msgspec.structs.replace(
+            scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=num_requests)
+        ),
+        profile,
     )
 
 
 def test_a_single_request_gets_its_best_decision() -> None:
-    """With one request and no later ones, the bound is the least cost of all fixed decisions in each episode."""
+    """With one request and no later ones, the bound is the least cost of all fixed decisions in
+    each episode.
+    """
     scenario, profile = _short(1)
     few = build_action_set_costs(scenario, profile).decisions[::3]
     held_out = HeldOut(scenario, profile, few, 6)
-    actions = find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few).by_step
+    actions = find_clairvoyant_actions(
+        scenario, profile, range(900_000, 900_006), decisions=few
+    ).by_step
     bound = held_out.costs(lambda _: actions[:, 0])
     np.testing.assert_allclose(bound, simulate_fixed_costs(held_out).min(axis=0))
 
 
 def test_the_bound_is_below_the_rule_that_it_improves() -> None:
-    """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
+    """With knowledge of what comes, the clairvoyant pays less than the queue price on the same
+    episodes.
+    """
     scenario, profile = _short(60)
     held_out = HeldOut(scenario, profile, None, 6)
     actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006)).by_step.T)
@@ -46,10 +55,17 @@ def test_the_bound_is_below_the_rule_that_it_improves() -> None:
 
 
 def test_the_best_fixed_decision_is_chosen_on_other_episodes() -> None:
-    """The decision is among the better half on unseen episodes, and never better than the best in hindsight."""
+    """The decision is among the better half on unseen episodes, and never better than the best in
+    hindsight.
+    """
     scenario, profile = _short(40)
-    held_out = HeldOut(scenario, profile, build_action_set_costs(scenario, profile).decisions[::4], 16)
-    costs, chosen = simulate_fixed_costs(held_out).mean(axis=1), find_best_fixed(scenario, profile, held_out.cost_model)
+    held_out = HeldOut(
+        scenario, profile, build_action_set_costs(scenario, profile).decisions[::4], 16
+    )
+    costs, chosen = (
+        simulate_fixed_costs(held_out).mean(axis=1),
+        find_best_fixed(scenario, profile, held_out.cost_model),
+    )
     assert costs.min() <= held_out.evaluate_policy(chosen).mean() <= np.median(costs)
 
 
@@ -64,11 +80,23 @@ def test_the_clairvoyant_does_not_know_which_answers_are_wrong() -> None:
     """Its choices stay the same if as many predictions are wrong, but for other examples."""
     scenario, profile = _short(1)
     # A lossy codec has answers of its own, whose overlap with the mirrored ones would differ.
-    few = [decision for decision in build_action_set_costs(scenario, profile).decisions if decision.codec == "identity"]
+    few = [
+        decision
+        for decision in build_action_set_costs(scenario, profile).decisions
+        if decision.codec == "identity"
+    ]
     mirrored = {
-        name: msgspec.structs.replace(one, correct={split: tuple(bits[::-1] for bits in lines) for split, lines in one.correct.items()})
+        name: msgspec.structs.replace(
+            one,
+            correct={
+                split: tuple(bits[::-1] for bits in lines) for split, lines in one.correct.items()
+            },
+        )
         for name, one in profile.variants.items()
     }
     other = msgspec.structs.replace(profile, variants=mirrored)
-    first, second = (find_clairvoyant_actions(scenario, each, range(64), decisions=few) for each in (profile, other))
+    first, second = (
+        find_clairvoyant_actions(scenario, each, range(64), decisions=few)
+        for each in (profile, other)
+    )
     np.testing.assert_array_equal(first, second)

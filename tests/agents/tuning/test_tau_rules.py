@@ -21,7 +21,11 @@ def after_round(number: int, loss: float) -> RawState:
     """The view after so many rounds of 4 s."""
     raw = RawState.empty(1)
     raw.job = np.zeros((len(JOB_ROW), 1))
-    raw.job[[JOB_ROW["num_rounds"], JOB_ROW["last_round_s"], JOB_ROW["loss"]], 0] = number, 4.0, loss
+    raw.job[[JOB_ROW["num_rounds"], JOB_ROW["last_round_s"], JOB_ROW["loss"]], 0] = (
+        number,
+        4.0,
+        loss,
+    )
     return raw
 
 
@@ -31,14 +35,24 @@ def test_adacomm_follows_the_root_of_the_loss_and_halves_when_it_stalls() -> Non
     seen = [(0, 2.0), (1, 0.5), (1, 0.5), (2, 0.5), (3, 0.5), (4, 0.5), (6, 0.5)]
     for _ in range(2):
         rule.reset(0)
-        assert [int(rule.choose_taus(after_round(*one))[0]) for one in seen] == [40, 40, 40, 20, 20, 10, 5]
+        assert [int(rule.choose_taus(after_round(*one))[0]) for one in seen] == [
+            40,
+            40,
+            40,
+            20,
+            20,
+            10,
+            5,
+        ]
 
 
 def test_the_threshold_has_a_tau_for_each_case() -> None:
     raw = RawState.empty(4)
     raw.arrival_rate_per_s = [1, 1, 20, 20]
     raw.uplink_rate_bytes_per_s = [1e6, 1e3, 1e6, 1e3]
-    assert ThresholdTau((1, 2, 5, 10), slow_bytes_per_s=1e5, busy_per_s=10.0).choose_taus(raw).tolist() == [1, 2, 5, 10]
+    assert ThresholdTau((1, 2, 5, 10), slow_bytes_per_s=1e5, busy_per_s=10.0).choose_taus(
+        raw
+    ).tolist() == [1, 2, 5, 10]
 
 
 def test_the_search_follows_a_valley_and_tries_nothing_twice() -> None:
@@ -53,25 +67,41 @@ def test_the_search_follows_a_valley_and_tries_nothing_twice() -> None:
 
 
 def test_the_round_time_rule_by_hand() -> None:
-    """Rounds of 4, 100 and 400 steps give 2 * root = 4, 20 and 40. The third round is still running."""
+    """Rounds of 4, 100 and 400 steps give 2 * root = 4, 20 and 40.
+
+    The third round is still running.
+    """
     raw = RawState.empty(3)
     raw.job = np.zeros((len(JOB_ROW), 3))
     raw.job[JOB_ROW["last_round_s"]] = 0.04, 1.0, 1.0
     raw.job[JOB_ROW["since_s"]] = 0.0, 0.5, 4.0
-    assert RoundTimeTau((2, 5, 20, 50), step_s=0.01, factor=2.0, power=0.5).choose_taus(raw).tolist() == [5, 20, 50]
+    assert RoundTimeTau((2, 5, 20, 50), step_s=0.01, factor=2.0, power=0.5).choose_taus(
+        raw
+    ).tolist() == [5, 20, 50]
 
 
 @pytest.mark.slow
 def test_tuned_rules_are_as_good_as_their_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On the episodes of the tuning, no fixed tau beats the best one, nor the threshold.  Every rule makes the loss fall."""
+    """On the episodes of the tuning, no fixed tau beats the best one, nor the threshold.
+
+    Every rule makes the loss fall.
+    """
     monkeypatch.setattr(tau_rules, "NUM_EPISODES", 4)
     scenario, profile = scenario_and_profile()
-    scenario = replace(scenario, objective=replace(scenario.objective, loss_drop=100 * scenario.objective.loss_drop))  # so that rounds pay
+    # So that rounds pay.
+    scenario = replace(
+        scenario,
+        objective=replace(scenario.objective, loss_drop=100 * scenario.objective.loss_drop),
+    )
     assert scenario.job is not None
     episodes = HeldOut(scenario, profile, None, 4, first_seed=FIRST_SEED)
 
     def cost_of(control: TauControl, *, with_job: bool = True) -> float:
-        return float(episodes.evaluate_policy(QueuePrice(episodes.cost_model), tau=control, with_job=with_job).mean())
+        return float(
+            episodes.evaluate_policy(
+                QueuePrice(episodes.cost_model), tau=control, with_job=with_job
+            ).mean()
+        )
 
     tuner = TauTuner(scenario, profile)
     tuned = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}

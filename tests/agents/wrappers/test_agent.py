@@ -25,14 +25,28 @@ pytestmark = pytest.mark.slow
     ("algorithm", "has_job", "view"),
     [("ppo", True, None), ("dqn", False, ("deadline", "cost")), ("maskable", False, None)],
 )
-def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algorithm: str, has_job: bool, view: Any) -> None:
+def test_the_file_decides_as_the_agent_in_its_environment(
+    tmp_path: Path, algorithm: str, has_job: bool, view: Any
+) -> None:
     scenario = test_job_view.scenario()
-    scenario, profile = with_job(scenario, make_profile(scenario), test_job_view.BESIDE if has_job else None)
-    env = gymnasium.make("drlctl/OffloadSim-v1", scenario=scenario, profile=profile, view=view).unwrapped
+    scenario, profile = with_job(
+        scenario, make_profile(scenario), test_job_view.BESIDE if has_job else None
+    )
+    env = gymnasium.make(
+        "drlctl/OffloadSim-v1", scenario=scenario, profile=profile, view=view
+    ).unwrapped
     if algorithm == "dqn":
-        agent = DQN("MlpPolicy", drlctl.make_sb3_vec(scenario, 2, profile=profile, view=view), buffer_size=10, seed=0)
+        agent = DQN(
+            "MlpPolicy",
+            drlctl.make_sb3_vec(scenario, 2, profile=profile, view=view),
+            buffer_size=10,
+            seed=0,
+        )
     else:
-        agent = (PPO if algorithm == "ppo" else pytest.importorskip("sb3_contrib").MaskablePPO)("MultiInputPolicy", env, seed=0)
+        agent = (PPO if algorithm == "ppo" else pytest.importorskip("sb3_contrib").MaskablePPO)(
+            "MultiInputPolicy", env, seed=0
+        )
+
     agent.save(path := str(tmp_path / "agent.zip"))
     make = import_policies([path])[path]
     reordered = env.cost_model.restrict(env.cost_model.decisions[::-1])
@@ -45,12 +59,15 @@ def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algori
         features, *_ = env.step(agent.predict(features, deterministic=True, **masks)[0])
         assert decision == env.decision
         taus.add(decision.tau)
+
     assert (taus != {None}) == has_job
     with pytest.raises(InvalidInput, match="not allowed here"):
         make(reordered.restrict(reordered.decisions[1:]), reordered)
 
 
-SHORT = drlctl.load_scenario("congested", settings=["workload.num_requests=20", "evaluation.num_requests=20"])
+SHORT = drlctl.load_scenario(
+    "congested", settings=["workload.num_requests=20", "evaluation.num_requests=20"]
+)
 
 
 def _make_single(**options: Any) -> Any:
@@ -62,18 +79,35 @@ def _make_vec(**options: Any) -> Any:
 
 
 def _train(path: Path, env: Any, algorithm: Any = PPO, **options: Any) -> Any:
-    sizes = {"n_steps": 8, "batch_size": 8, "n_epochs": 1} if algorithm is PPO else {"buffer_size": 50}
-    policy = "MultiInputPolicy" if isinstance(env.observation_space, gymnasium.spaces.Dict) else "MlpPolicy"
+    sizes = (
+        {"n_steps": 8, "batch_size": 8, "n_epochs": 1} if algorithm is PPO else {"buffer_size": 50}
+    )
+    policy = (
+        "MultiInputPolicy"
+        if isinstance(env.observation_space, gymnasium.spaces.Dict)
+        else "MlpPolicy"
+    )
     agent = algorithm(policy, env, **{"seed": 0, **sizes, **options}).learn(16)
     agent.save(path)
     return agent
 
 
-@pytest.mark.parametrize("make_env", [lambda: FlattenObservation(_make_single()), lambda: VecNormalize(_make_vec(), norm_obs=False)])
-def test_a_file_is_scored_if_its_observations_can_be_reproduced(tmp_path: Path, make_env: Any) -> None:
-    agent = _train(tmp_path / "agent.zip", make_env(), learning_rate=0.0)  # random weights choose many actions
-    function = drlctl.as_policy(lambda observation: agent.predict(observation, deterministic=True)[0], agent.get_env())
-    from_file, expected = ([one.decision for one in drlctl.simulate(SHORT, policy)] for policy in (f"{tmp_path}/agent.zip", function))
+@pytest.mark.parametrize(
+    "make_env",
+    [lambda: FlattenObservation(_make_single()), lambda: VecNormalize(_make_vec(), norm_obs=False)],
+)
+def test_a_file_is_scored_if_its_observations_can_be_reproduced(
+    tmp_path: Path, make_env: Any
+) -> None:
+    # Random weights choose many actions.
+    agent = _train(tmp_path / "agent.zip", make_env(), learning_rate=0.0)
+    function = drlctl.as_policy(
+        lambda observation: agent.predict(observation, deterministic=True)[0], agent.get_env()
+    )
+    from_file, expected = (
+        [one.decision for one in drlctl.simulate(SHORT, policy)]
+        for policy in (f"{tmp_path}/agent.zip", function)
+    )
     assert from_file == expected
     assert len(set(expected)) > 1
 
@@ -88,19 +122,33 @@ def test_a_file_is_scored_if_its_observations_can_be_reproduced(tmp_path: Path, 
         (PPO, lambda: NormalizeObservation(_make_single(view=()))),
     ],
 )
-def test_a_file_without_its_wrapper_is_refused(tmp_path: Path, algorithm: Any, make_env: Any) -> None:
+def test_a_file_without_its_wrapper_is_refused(
+    tmp_path: Path, algorithm: Any, make_env: Any
+) -> None:
     _train(tmp_path / "agent.zip", make_env(), algorithm)
     with pytest.raises(InvalidInput, match="as_policy"):
         drlctl.simulate(SHORT, f"{tmp_path}/agent.zip")
 
 
 @pytest.mark.parametrize("algorithm", [PPO, DQN])
-def test_files_are_training_seeds_only_with_the_same_hyperparameters(tmp_path: Path, algorithm: Any) -> None:
-    for name, options in {"first": {}, "second": {"seed": 1}, "other": {"seed": 2, "gamma": 0.5}}.items():
+def test_files_are_training_seeds_only_with_the_same_hyperparameters(
+    tmp_path: Path, algorithm: Any
+) -> None:
+    for name, options in {
+        "first": {},
+        "second": {"seed": 1},
+        "other": {"seed": 2, "gamma": 0.5},
+    }.items():
         _train(tmp_path / f"{name}.zip", _make_vec(view=()), algorithm, **options)
 
     def evaluate(*names: str) -> Any:
-        return drlctl.evaluate(SHORT, ["greedy"], own={"mine": [tmp_path / f"{name}.zip" for name in names]}, episodes=2, out=tmp_path)
+        return drlctl.evaluate(
+            SHORT,
+            ["greedy"],
+            own={"mine": [tmp_path / f"{name}.zip" for name in names]},
+            episodes=2,
+            out=tmp_path,
+        )
 
     assert evaluate("first", "second").policies["mine"].trainings == 2
     with pytest.raises(InvalidInput, match="differ in gamma;"):

@@ -23,7 +23,10 @@ from drlctl.runtime.errors import InvalidDecision, InvalidInput
 pytestmark = pytest.mark.slow
 
 NUM_REQUESTS = 12
-SHORT = drlctl.load_scenario("congested", settings=[f"{table}.num_requests={NUM_REQUESTS}" for table in ("workload", "evaluation")])
+SHORT = drlctl.load_scenario(
+    "congested",
+    settings=[f"{table}.num_requests={NUM_REQUESTS}" for table in ("workload", "evaluation")],
+)
 
 
 class Spy:
@@ -65,8 +68,12 @@ def test_a_plain_function_has_the_default_environment(tmp_path: Any) -> None:
 
 
 def test_wrappers_of_gymnasium_are_reproduced(tmp_path: Any) -> None:
-    """The statistics stay frozen, the stack begins anew in each episode, and the actions are those of the environment."""
-    normalised = wrappers.NormalizeObservation(wrappers.FlattenObservation(_make(decisions=_make().unwrapped.cost_model.decisions[::-1])))
+    """The statistics stay frozen, the stack begins anew in each episode, and the actions are those
+    of the environment.
+    """
+    normalised = wrappers.NormalizeObservation(
+        wrappers.FlattenObservation(_make(decisions=_make().unwrapped.cost_model.decisions[::-1]))
+    )
     env = DummyVecEnv([lambda: wrappers.FrameStackObservation(normalised, 3)])
     _play(env, 0)
     _evaluate(drlctl.as_policy(spy := Spy(), env), tmp_path)
@@ -77,7 +84,11 @@ def test_wrappers_of_gymnasium_are_reproduced(tmp_path: Any) -> None:
 @pytest.mark.parametrize("view", [None, ("cost", "deadline")])
 def test_wrappers_of_stable_baselines_are_reproduced(tmp_path: Any, view: Any) -> None:
     def make_one() -> Any:
-        return _make(view=view) if view else wrappers.FilterObservation(_make(), ["state", "candidates"])
+        return (
+            _make(view=view)
+            if view
+            else wrappers.FilterObservation(_make(), ["state", "candidates"])
+        )
 
     normalised = VecNormalize(DummyVecEnv([make_one, make_one]))
     env = VecFrameStack(normalised, 2)

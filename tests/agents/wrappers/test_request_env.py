@@ -31,7 +31,13 @@ def _decisions() -> tuple[Decision, ...]:
 def _env(*, shaping: bool) -> RequestEnv:
     scenario = short_scenario(NUM_REQUESTS)
     env = OffloadVectorEnv(
-        scenario, make_profile(scenario), NUM_ENVS, decisions=_decisions(), pool_size=NUM_ENVS, shaping=shaping, autoreset_mode="SameStep"
+        scenario,
+        make_profile(scenario),
+        NUM_ENVS,
+        decisions=_decisions(),
+        pool_size=NUM_ENVS,
+        shaping=shaping,
+        autoreset_mode="SameStep",
     )
     return RequestEnv(env, env.cost_model)
 
@@ -40,7 +46,9 @@ def _run_episodes(env: VectorEnv[Any, Any, Any]) -> tuple[np.ndarray, np.ndarray
     """Rewards [steps, N] and dones of two episodes with fixed random decisions."""
     rng = np.random.default_rng(0)
     env.reset(seed=3)
-    steps = [env.step(rng.integers(len(_decisions()), size=NUM_ENVS)) for _ in range(2 * NUM_REQUESTS)]
+    steps = [
+        env.step(rng.integers(len(_decisions()), size=NUM_ENVS)) for _ in range(2 * NUM_REQUESTS)
+    ]
     return np.array([step[1] for step in steps]), np.array([step[2] for step in steps])
 
 
@@ -52,7 +60,9 @@ def test_shaping_moves_rewards_but_keeps_their_sum() -> None:
     assert dones[[NUM_REQUESTS - 1, 2 * NUM_REQUESTS - 1]].all()
     assert dones.sum() == 2 * NUM_ENVS
     for episode in (slice(0, NUM_REQUESTS), slice(NUM_REQUESTS, None)):
-        np.testing.assert_allclose(shaped[episode].sum(axis=0), plain[episode].sum(axis=0), rtol=1e-9)
+        np.testing.assert_allclose(
+            shaped[episode].sum(axis=0), plain[episode].sum(axis=0), rtol=1e-9
+        )
     assert not np.allclose(shaped, plain)
 
 
@@ -71,7 +81,9 @@ def test_shaped_rewards_pay_for_a_decision_at_once() -> None:
 
 
 def test_observations_lie_in_their_space() -> None:
-    """Observations lie in the observation spaces of the Gymnasium and the stable-baselines3 environment."""
+    """Observations lie in the observation spaces of the Gymnasium and the stable-baselines3
+    environment.
+    """
     env = _env(shaping=True)
     features, _ = env.reset(seed=1)
     assert env.observation_space.contains(features)
@@ -103,15 +115,30 @@ def test_held_out_costs_are_reproducible() -> None:
     greedy = held_out.evaluate_policy(Greedy(held_out.cost_model))
     assert greedy.shape == (6,)
     np.testing.assert_array_equal(greedy, held_out.evaluate_policy(Greedy(held_out.cost_model)))
-    device_only = held_out.evaluate_policy(Static("fixed", held_out.cost_model.decisions[len(_decisions()) - 1]))
+    device_only = held_out.evaluate_policy(
+        Static("fixed", held_out.cost_model.decisions[len(_decisions()) - 1])
+    )
     assert greedy.mean() < device_only.mean()
 
 
 def test_held_out_cost_is_the_simulators() -> None:
-    """The held-out cost is minus the sum of the simulator's rewards, divided by the number of requests."""
+    """The held-out cost is minus the sum of the simulator's rewards, divided by the number of
+    requests.
+    """
     scenario = short_scenario(NUM_REQUESTS)
-    held_out = HeldOut(scenario, make_profile(scenario), _decisions(), num_episodes=4, first_seed=50)
-    sim = VectorSim(scenario, make_profile(scenario), 4, decisions=_decisions(), expected_error=True, pool_size=4)
+    held_out = HeldOut(
+        scenario, make_profile(scenario), _decisions(), num_episodes=4, first_seed=50
+    )
+    sim = VectorSim(
+        scenario,
+        make_profile(scenario),
+        4,
+        decisions=_decisions(),
+        expected_error=True,
+        pool_size=4,
+    )
     sim.reset(np.arange(50, 54))
     total = sum(sim.step(np.ones(4, dtype=np.int64)).reward for _ in range(NUM_REQUESTS))
-    assert held_out.evaluate_policy(Static("fixed", held_out.cost_model.decisions[1])) == pytest.approx(-total / NUM_REQUESTS)
+    assert held_out.evaluate_policy(
+        Static("fixed", held_out.cost_model.decisions[1])
+    ) == pytest.approx(-total / NUM_REQUESTS)

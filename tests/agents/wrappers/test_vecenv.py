@@ -27,7 +27,9 @@ NUM_ENVS, NUM_REQUESTS = 4, 20
 
 def _make(**options: Any) -> SB3VecEnv:
     scenario = short_scenario(NUM_REQUESTS)
-    env = drlctl.make_sb3_vec(scenario, NUM_ENVS, profile=make_profile(scenario), pool_size=NUM_ENVS, **options)
+    env = drlctl.make_sb3_vec(
+        scenario, NUM_ENVS, profile=make_profile(scenario), pool_size=NUM_ENVS, **options
+    )
     env.seed(1)
     return env
 
@@ -42,7 +44,9 @@ def _episode(env: SB3VecEnv) -> tuple[np.ndarray, list[list[dict[str, Any]]]]:
 
 @pytest.mark.slow
 def test_infos_have_what_the_rewards_consist_of() -> None:
-    """Each request has one outcome, and the terms sum to the rewards of an episode, which shaping does not change."""
+    """Each request has one outcome, and the terms sum to the rewards of an episode, which shaping
+    does not change.
+    """
     rewards, infos = _episode(_make(details=True, reward_scale=2.0))
     for index in range(NUM_ENVS):
         outcomes = [outcome for step in infos for outcome in step[index]["outcomes"]]
@@ -62,7 +66,9 @@ def test_an_episode_ends_as_stable_baselines_expects() -> None:
     for _ in range(NUM_REQUESTS):
         last = before
         before, _, _, infos = env.step(np.zeros(NUM_ENVS, dtype=np.int64))
-    assert [sorted(info) for info in infos] == [["TimeLimit.truncated", "is_replaced", "terminal_observation"]] * NUM_ENVS
+    assert [sorted(info) for info in infos] == [
+        ["TimeLimit.truncated", "is_replaced", "terminal_observation"]
+    ] * NUM_ENVS
     np.testing.assert_array_equal(infos[2]["terminal_observation"]["state"], last["state"][2])
 
 
@@ -86,14 +92,19 @@ def test_observations_and_rewards_of_ones_own() -> None:
     assert (_make(view=LinkOnly).reset() > 0).all()  # type: ignore[operator]
     with pytest.raises(InvalidInput, match="did you mean 'deadline'"):
         _make(view=("deadlin",))
-    rewards, infos = _episode(_make(own_price=lambda request: {"late": 3.0 * request.miss}, details=True))
+
+    rewards, infos = _episode(
+        _make(own_price=lambda request: {"late": 3.0 * request.miss}, details=True)
+    )
     assert {name for step in infos for info in step for name in info["reward_terms"]} == {"late"}
     assert set(np.round(rewards.sum(axis=0), 4) % 3.0) == {0.0}
 
 
 @pytest.mark.slow
 def test_masks_and_attributes() -> None:
-    """One mask for each environment, as MaskablePPO asks for them, and the attributes of the innermost environment."""
+    """One mask for each environment, as MaskablePPO asks for them, and the attributes of the
+    innermost environment.
+    """
     env = _make()
     env.reset()
     masks = env.env_method("action_masks")
@@ -106,9 +117,13 @@ def test_masks_and_attributes() -> None:
 @pytest.mark.slow
 def test_other_algorithms_run() -> None:
     """DQN, and MaskablePPO if it is installed, learn some steps in it."""
-    DQN("MlpPolicy", VecMonitor(_make(view=())), learning_starts=16, buffer_size=100, device="cpu").learn(64)
+    DQN(
+        "MlpPolicy", VecMonitor(_make(view=())), learning_starts=16, buffer_size=100, device="cpu"
+    ).learn(64)
     contrib = pytest.importorskip("sb3_contrib", reason="MaskablePPO needs sb3-contrib")
-    contrib.MaskablePPO("MultiInputPolicy", _make(), n_steps=8, batch_size=16, device="cpu").learn(64)
+    contrib.MaskablePPO("MultiInputPolicy", _make(), n_steps=8, batch_size=16, device="cpu").learn(
+        64
+    )
 
 
 @pytest.mark.long
@@ -127,4 +142,7 @@ def test_plain_ppo_becomes_cheaper_than_greedy() -> None:
     def choose(features: Features) -> np.ndarray:
         return agent.predict(features.as_dict(), deterministic=True)[0]
 
-    assert held_out.costs(choose).mean() < 0.97 * held_out.evaluate_policy(Greedy(held_out.cost_model)).mean()
+    assert (
+        held_out.costs(choose).mean()
+        < 0.97 * held_out.evaluate_policy(Greedy(held_out.cost_model)).mean()
+    )

@@ -24,8 +24,13 @@ pytestmark = pytest.mark.timed
 
 
 @contextmanager
-def served(run_here: RunHere, folder: Path, *options: str) -> Iterator[tuple[Client, list[str], str]]:
-    """Add net.onnx and start three nodes.  Yields a client, a decision for each pair of cuts, and the device's address."""
+def served(
+    run_here: RunHere, folder: Path, *options: str
+) -> Iterator[tuple[Client, list[str], str]]:
+    """Add net.onnx and start three nodes.
+
+    Yields a client, a decision for each pair of cuts, and the device's address.
+    """
     done = run_here("models", "add", "net.onnx", "--json", *options, cwd=folder)
     assert done.returncode == 0, done.stderr
     added = json.loads(done.stdout)
@@ -38,7 +43,11 @@ def served(run_here: RunHere, folder: Path, *options: str) -> Iterator[tuple[Cli
     ):
         with Context() as context, Session(context, device.address) as session:
             wait_for_all_tiers(session)
-        yield client, [f"fp32 x0 d{p}-e{q}" for q in range(end + 1) for p in range(q + 1)], device.address
+        yield (
+            client,
+            [f"fp32 x0 d{p}-e{q}" for q in range(end + 1) for p in range(q + 1)],
+            device.address,
+        )
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +57,9 @@ def _own_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def write_detector(folder: Path) -> None:
-    """A detector with the metadata of Ultralytics, whose only box is around all red pixels of its input of 64 x 64."""
+    """A detector with the metadata of Ultralytics, whose only box is around all red pixels of its
+    input of 64 x 64.
+    """
     body = """a = Conv(x, redness)  b = Relu(a)  mask = Conv(b, one)
         columns = ReduceMax<axes=[2], keepdims=0>(mask)  rows = ReduceMax<axes=[3], keepdims=0>(mask)  sides = Concat<axis=1>(columns, rows)
         sizes = MatMul(sides, ones)  sums = MatMul(sides, places)  lengths = Max(sizes, tiny)  centres = Div(sums, lengths)
@@ -64,7 +75,9 @@ def write_detector(folder: Path) -> None:
     write(folder, f"(float[1,3,64,64] x) => (float[1,6,1] y) {{ {body} }}", metadata, **weights)
 
 
-def test_boxes_have_names_and_the_coordinates_of_the_image(tmp_path: Path, run_here: RunHere) -> None:
+def test_boxes_have_names_and_the_coordinates_of_the_image(
+    tmp_path: Path, run_here: RunHere
+) -> None:
     """The object is at the side of a wide frame, which the camera has stored on its side."""
     write_detector(tmp_path)
     frame = Image.new("RGB", (640, 360))
@@ -77,61 +90,133 @@ def test_boxes_have_names_and_the_coordinates_of_the_image(tmp_path: Path, run_h
     with served(run_here, tmp_path) as (client, decisions, address):
         for decision in decisions:
             response = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30)
-            assert [(one.name, one.corners) for one in response.objects] == [("tomato", pytest.approx((10, 100, 130, 260), abs=1))]
+            assert [(one.name, one.corners) for one in response.objects] == [
+                ("tomato", pytest.approx((10, 100, 130, 260), abs=1))
+            ]
             assert response.notes == ()
-            whole = client.infer(tmp_path / "frame.png", decision=decision, deadline_s=30, tensors=True)
-            assert (response.tensors, list(whole.tensors), whole.objects) == ({}, ["y"], response.objects)
-            assert [one.corners for one in client.infer(tensor, decision=decision, deadline_s=30).objects] == [(4, 8, 12, 24)]
-        for data, bgr in ((frame, False), (np.asarray(frame), False), (np.asarray(frame)[..., ::-1], True)):
+            whole = client.infer(
+                tmp_path / "frame.png", decision=decision, deadline_s=30, tensors=True
+            )
+            assert (response.tensors, list(whole.tensors), whole.objects) == (
+                {},
+                ["y"],
+                response.objects,
+            )
+            assert [
+                one.corners
+                for one in client.infer(tensor, decision=decision, deadline_s=30).objects
+            ] == [(4, 8, 12, 24)]
+
+        for data, bgr in (
+            (frame, False),
+            (np.asarray(frame), False),
+            (np.asarray(frame)[..., ::-1], True),
+        ):
             (found,) = client.infer(data, bgr=bgr, decision=decisions[0], deadline_s=30).objects
             assert found.corners == pytest.approx((10, 100, 130, 260), abs=1)
-        shown = run_here("infer", "frame.png", "--address", address, "--deadline", "30", cwd=tmp_path).stdout
+
+        shown = run_here(
+            "infer", "frame.png", "--address", address, "--deadline", "30", cwd=tmp_path
+        ).stdout
     assert "object      tomato  (confidence 100.0%)  at 10 100 130 260" in shown
 
 
-def test_the_background_is_no_object_and_probabilities_stay(tmp_path: Path, run_here: RunHere) -> None:
+def test_the_background_is_no_object_and_probabilities_stay(
+    tmp_path: Path, run_here: RunHere
+) -> None:
     """A face detector returns scores and boxes, as SSD does."""
-    body = f"{COLOURS}  nothing = MatMul(rgb, w)  z = Add(nothing, logits)  scores = Softmax(z)  boxes = Add(nothing, corners)"
-    weights = {"logits": np.log(np.float32([[[9, 1], [1, 4]]])), "corners": np.float32([[[0, 0, 1, 1], [0.25, 0.5, 0.5, 1]]])}
+    body = (
+        f"{COLOURS}  nothing = MatMul(rgb, w)  z = Add(nothing, logits)  scores = Softmax(z)  boxes"
+        " = Add(nothing, corners)"
+    )
+    weights = {
+        "logits": np.log(np.float32([[[9, 1], [1, 4]]])),
+        "corners": np.float32([[[0, 0, 1, 1], [0.25, 0.5, 0.5, 1]]]),
+    }
     signature = "(float[1,3,16,16] x) => (float[1,2,2] scores, float[1,2,4] boxes)"
     write(tmp_path, f"{signature} {{ {body} }}", w=np.zeros((3, 1), np.float32), **weights)
     Image.new("RGB", (200, 100)).save(tmp_path / "wide.png")
-    with served(run_here, tmp_path, "--unlabelled", paint(tmp_path, red="red")) as (client, decisions, _):
-        response = client.infer(tmp_path / "wide.png", decision=decisions[0], deadline_s=30, tensors=True)
+    with served(run_here, tmp_path, "--unlabelled", paint(tmp_path, red="red")) as (
+        client,
+        decisions,
+        _,
+    ):
+        response = client.infer(
+            tmp_path / "wide.png", decision=decisions[0], deadline_s=30, tensors=True
+        )
+
     assert [(one.number, one.corners) for one in response.objects] == [(1, (50, 50, 100, 100))]
     np.testing.assert_allclose(response.tensors["scores"], [[[0.9, 0.1], [0.2, 0.8]]], rtol=1e-5)
 
 
 def test_inputs_and_outputs_of_any_length_pass_all_nodes(tmp_path: Path, run_here: RunHere) -> None:
-    """Doubles, booleans, an empty response and infinity arrive as they are.  A wrong input fails alone."""
-    body = "a = MatMul(x, w)  b = Neg(a)  c = MatMul(b, w)  d = Neg(c)  e = MatMul(d, w)  kept = Compress<axis=0>(e, keep)  y = Log(kept)"
+    """Doubles, booleans, an empty response and infinity arrive as they are.
+
+    A wrong input fails alone.
+    """
+    body = (
+        "a = MatMul(x, w)  b = Neg(a)  c = MatMul(b, w)  d = Neg(c)  e = MatMul(d, w)  kept ="
+        " Compress<axis=0>(e, keep)  y = Log(kept)"
+    )
     write(tmp_path, f"(double[T,3] x, bool[T] keep) => (double[N,3] y) {{ {body} }}", w=np.eye(3))
     example = arrays(tmp_path, x=np.ones((1, 4, 3)), keep=np.ones((1, 4), bool))
     with served(run_here, tmp_path, "--example", example) as (client, decisions, address):
         assert len(decisions) > 3
         for decision in decisions:
             for keep in ([True, False], [False] * 7):
-                response = client.infer({"x": np.eye(len(keep), 3), "keep": np.array(keep)}, decision=decision, deadline_s=30)
+                response = client.infer(
+                    {"x": np.eye(len(keep), 3), "keep": np.array(keep)},
+                    decision=decision,
+                    deadline_s=30,
+                )
                 assert response.tensors["y"].tolist() == [[0, -np.inf, -np.inf]] * sum(keep)
+
         np.savez(tmp_path / "none.npz", x=np.ones((1, 2, 3)), keep=np.zeros((1, 2), bool))
-        assert "y: float64[0, 3]" in run_here("infer", "none.npz", "--address", address, "--deadline", "30", cwd=tmp_path).stdout
+        assert (
+            "y: float64[0, 3]"
+            in run_here(
+                "infer", "none.npz", "--address", address, "--deadline", "30", cwd=tmp_path
+            ).stdout
+        )
 
 
 def test_a_model_that_cannot_be_cut_is_offloaded_whole(tmp_path: Path, run_here: RunHere) -> None:
     """It takes and returns texts."""
-    body = 'y = ai.onnx.ml.LabelEncoder<keys_strings=["süß"], values_strings=["doux"], default_string="?">(words)'
+    body = (
+        'y = ai.onnx.ml.LabelEncoder<keys_strings=["süß"], values_strings=["doux"],'
+        ' default_string="?">(words)'
+    )
     write(tmp_path, f"(string[N] words) => (string[N] y) {{ {body} }}")
-    with served(run_here, tmp_path, "--example", arrays(tmp_path, words=["sauer"])) as (client, decisions, _):
-        responses = [client.infer(np.array(["süß", "x"]), decision=decision, deadline_s=30).tensors["y"].tolist() for decision in decisions]
+    with served(run_here, tmp_path, "--example", arrays(tmp_path, words=["sauer"])) as (
+        client,
+        decisions,
+        _,
+    ):
+        responses = [
+            client.infer(np.array(["süß", "x"]), decision=decision, deadline_s=30)
+            .tensors["y"]
+            .tolist()
+            for decision in decisions
+        ]
     assert responses == [["doux", "?"]] * 3
 
 
 def test_add_and_show_print_what_is_assumed(tmp_path: Path, run_here: RunHere) -> None:
-    """With the numbers.  A list of classes may begin with the mark that Windows writes."""
-    write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
+    """With the numbers. A list of classes may begin with the mark that Windows writes."""
+    write(
+        tmp_path,
+        f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}",
+        w=EYE,
+    )
     (tmp_path / "names.txt").write_text("\ufeffred\n\nblue\n\n", encoding="utf-8")
-    added = run_here("models", "add", "net.onnx", "--bgr", "--classes", "names.txt", cwd=tmp_path).stdout
+    added = run_here(
+        "models", "add", "net.onnx", "--bgr", "--classes", "names.txt", cwd=tmp_path
+    ).stdout
     for text in (added, run_here("models", "show", "net", cwd=tmp_path).stdout):
         lines = [" ".join(line.split()) for line in text.splitlines()]
-        assert {"--mean assumed 0.406,0.456,0.485", "--rgb, --bgr option bgr", "--classes option red | 1 | blue"} <= set(lines)
+        assert {
+            "--mean assumed 0.406,0.456,0.485",
+            "--rgb, --bgr option bgr",
+            "--classes option red | 1 | blue",
+        } <= set(lines)
         assert "note: no int8 variant, because there are no data to calibrate it" in lines

@@ -50,7 +50,8 @@ def test_transparent_parts_are_paper(tmp_path: Path) -> None:
     ImageDraw.Draw(image).rectangle((90, 20, 109, 99), fill="black")
     image.save(tmp_path / "clear.png")
     np.testing.assert_array_equal(
-        load_drawing(tmp_path / "clear.png", SPEC), load_drawing(save_stroke(tmp_path / "x.png", "white", "black"), SPEC)
+        load_drawing(tmp_path / "clear.png", SPEC),
+        load_drawing(save_stroke(tmp_path / "x.png", "white", "black"), SPEC),
     )
 
 
@@ -59,7 +60,11 @@ def test_every_kind_of_image(tmp_path: Path, mode: str) -> None:
     """Images can be black and white, grey, palette, colour, or with 16 bits."""
     grey = Image.open(save_stroke(tmp_path / "x.png", "white", "black", "L"))
     path = tmp_path / "y.tiff"
-    (Image.fromarray(np.asarray(grey).astype(np.uint16) * 257) if mode == "I;16" else grey.convert(mode)).save(path)
+    (
+        Image.fromarray(np.asarray(grey).astype(np.uint16) * 257)
+        if mode == "I;16"
+        else grey.convert(mode)
+    ).save(path)
     assert load_drawing(path, SPEC)[0, 0, 32, 32] > 200
 
 

@@ -37,7 +37,10 @@ from tests.runtime.live_helpers import wait_for_all_tiers
 from tests.runtime.models.onnx_files import write
 from tests.runtime.node.test_process import serving
 
-GRAPH = "(float[1,3,H,W] x, float gain) => (float[1,3,H,W] y, float[1,3,H,W] z) { y = Mul(x, w)  z = Mul(x, gain) }"
+GRAPH = (
+    "(float[1,3,H,W] x, float gain) => (float[1,3,H,W] y, float[1,3,H,W] z) { y = Mul(x, w)  z ="
+    " Mul(x, gain) }"
+)
 IMAGE = np.random.default_rng(0).integers(0, 256, (1, 3, 40, 40)).astype(np.float32) / 255
 FEED = {"x": IMAGE, "gain": np.array(3, np.float32)}
 LOCAL_S = 10.0
@@ -70,7 +73,12 @@ def harness(monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
         assert options["exact"]
         assert model.deadline_s > offloader.PATIENCE * LOCAL_S / 2
         made.now_s += made.request_s
-        return submitter.prepare_request(feed, options | {"decision": made.decision, "deadline_s": 60}, model, time.perf_counter())
+        return submitter.prepare_request(
+            feed,
+            options | {"decision": made.decision, "deadline_s": 60},
+            model,
+            time.perf_counter(),
+        )
 
     monkeypatch.setattr(onnxruntime.InferenceSession, "run", run_slowly)
     monkeypatch.setattr(offloader, "prepare_request", prepare)
@@ -106,8 +114,15 @@ Serve = Callable[[Path, dict[str, Any]], drlctl.InferenceSession]
 
 
 @pytest.fixture
-def serve(harness: Harness, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Serve:
-    """Makes a session whose advice was followed while it was running, and which has found the new site."""
+def serve(
+    harness: Harness,
+    run_here: RunHere,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> Serve:
+    """Makes a session whose advice was followed while it was running, and which has found the new
+    site.
+    """
 
     def start(file: Path, feed: dict[str, Any]) -> drlctl.InferenceSession:
         monkeypatch.setenv("DRLCTL_CAPTURE", str(file.parent / "my captures"))
@@ -120,7 +135,9 @@ def serve(harness: Harness, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, 
         directory = Path(json.loads(done.stdout)["directory"])
         cloud = harness.servers.enter_context(serving(node("cloud", directory)))
         edge = harness.servers.enter_context(serving(node("edge", directory, cloud.address)))
-        address = harness.device.enter_context(serving(node("device", directory, edge.address))).address
+        address = harness.device.enter_context(
+            serving(node("device", directory, edge.address))
+        ).address
         with Context() as context, Session(context, address) as device:
             wait_for_all_tiers(device)
         monkeypatch.setattr(submitter, "find_device", lambda: address)
@@ -136,7 +153,9 @@ def session(file: Path, serve: Serve) -> Any:
     return serve(file, FEED)
 
 
-def test_without_a_site_it_computes_locally_and_says_so_once(file: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_without_a_site_it_computes_locally_and_says_so_once(
+    file: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     for _ in range(2):
         session = drlctl.InferenceSession(file, providers=["CPUExecutionProvider"])
         assert [call(session), call(session)] == ["application"] * 2
@@ -145,7 +164,9 @@ def test_without_a_site_it_computes_locally_and_says_so_once(file: Path, caplog:
     assert f"`drlctl models add {file} --name {name}` and `drlctl release {name}`" in advice
 
 
-def test_a_failed_capture_fails_no_call(file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_capture_fails_no_call(
+    file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setenv("DRLCTL_CAPTURE", str(file))
     call(drlctl.InferenceSession(file))
     assert "needs a writable folder" in caplog.text
@@ -223,34 +244,51 @@ def test_strings_and_maps_are_offloaded(tmp_path: Path, serve: Serve) -> None:
     same, scores = session.run(None, {"words": ["größer", ""], "x": [[1, 0], [0.25, 0.75]]})
     assert session.computed_on == "edge"
     assert (same.dtype, same.tolist()) == (object, ["größer", ""])
-    assert [list(each.items()) for each in scores] == [[("apple", 0), ("pear", 1)], [("apple", 0.75), ("pear", 0.25)]]
+    assert [list(each.items()) for each in scores] == [
+        [("apple", 0), ("pear", 1)],
+        [("apple", 0.75), ("pear", 0.25)],
+    ]
 
 
 @pytest.mark.live
 @pytest.mark.parametrize("is_watched", [True, False])
-def test_other_weights_never_get_the_sites_result(session: Any, file: Path, is_watched: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_other_weights_never_get_the_sites_result(
+    session: Any, file: Path, is_watched: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     weight = onnxruntime.OrtValue.ortvalue_from_numpy(np.array(5, np.float32))
     adapted = onnxruntime.SessionOptions()
     adapted.add_initializer("w", weight)
     if not is_watched:  # as if that had happened before drlctl was imported
         options._called.clear()
+
     own = drlctl.InferenceSession(file, adapted)
     own.run(["y"], FEED | {"x": 0 * IMAGE})  # the weights agree on a warm-up
     own.run(["z"], FEED)  # this output does not depend on the weight
     for _ in range(3):
         np.testing.assert_array_equal(own.run(["y"], FEED)[0], 5 * IMAGE)
+
     (reason,) = caplog.messages
     assert ("add_initializer" if is_watched else "result has differed") in reason
 
 
-@pytest.mark.parametrize(("attribute", "seeds", "reason"), [("", (), "no site"), ("<seed=1.0>", (), "seed"), ("", (1,), "seed")])
+@pytest.mark.parametrize(
+    ("attribute", "seeds", "reason"),
+    [("", (), "no site"), ("<seed=1.0>", (), "seed"), ("", (1,), "seed")],
+)
 def test_seeded_random_numbers_stay_local(
-    tmp_path: Path, attribute: str, seeds: tuple[int, ...], reason: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
+    attribute: str,
+    seeds: tuple[int, ...],
+    reason: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(options, "_seeds", set())
     for seed in seeds:
         onnxruntime.set_seed(seed)
-    file = write(tmp_path, f"(float[1] x) => (float[1] y) {{ y = RandomUniformLike{attribute}(x) }}")
+    file = write(
+        tmp_path, f"(float[1] x) => (float[1] y) {{ y = RandomUniformLike{attribute}(x) }}"
+    )
     drlctl.InferenceSession(file.read_bytes()).run(None, {"x": [1]})
     assert reason in caplog.messages[0]
 
@@ -259,21 +297,37 @@ def test_seeded_random_numbers_stay_local(
 @pytest.mark.parametrize("decision", ["fp32 x0 d0-e1", "fp32 x0 d0-e0"])
 def test_only_the_requested_outputs_travel(session: Any, decision: str) -> None:
     with drlctl.Client() as client:
-        both, one = (client.infer(FEED, decision=decision, deadline_s=60, outputs=names) for names in ([], ["z"]))
+        both, one = (
+            client.infer(FEED, decision=decision, deadline_s=60, outputs=names)
+            for names in ([], ["z"])
+        )
         with pytest.raises(drlctl.InvalidInput, match="output"):
             client.infer(FEED, outputs=["other"])
+
     assert list(one.tensors) == ["z"]
     np.testing.assert_array_equal(one.tensors["z"], 3 * IMAGE)
-    assert both.outcome.down_bytes[0] - one.outcome.down_bytes[0] == pytest.approx(IMAGE.nbytes, abs=200)
+    assert both.outcome.down_bytes[0] - one.outcome.down_bytes[0] == pytest.approx(
+        IMAGE.nbytes, abs=200
+    )
 
 
 @pytest.mark.live
-def test_only_valid_calls_of_the_same_model_are_offloaded(session: Any, file: Path, harness: Harness) -> None:
+def test_only_valid_calls_of_the_same_model_are_offloaded(
+    session: Any, file: Path, harness: Harness
+) -> None:
     harness.decision = "fp32 x0 d0-e0"
-    assert [call(session), call(session)] == ["application", "cloud"], "another tier is verified too"
-    for names, change in ((None, {"x": IMAGE.astype(float)}), (None, {"x": IMAGE[0]}), (None, {"more": IMAGE}), (["other"], {})):
+    assert [call(session), call(session)] == ["application", "cloud"], (
+        "another tier is verified too"
+    )
+    for names, change in (
+        (None, {"x": IMAGE.astype(float)}),
+        (None, {"x": IMAGE[0]}),
+        (None, {"more": IMAGE}),
+        (["other"], {}),
+    ):
         with pytest.raises(InvalidArgument):
             session.run(names, FEED | change)
+
     same = drlctl.InferenceSession(file)
     assert [call(same), call(same)] == ["application", "cloud"]
     other = drlctl.InferenceSession(write(file.parent, GRAPH, w=np.float32(5)))
@@ -285,7 +339,11 @@ def test_a_pause_follows_the_loss_and_expires() -> None:
     backoff = Backoff()
     assert backoff.add(-0.001, max_saved_s=1, at_s=0)
     assert backoff.paused_until_s == pytest.approx(0.05)
-    assert [backoff.add(saved_s, max_saved_s=1, at_s=1) for saved_s in (100, -0.9, -3600)] == [False, False, True]
+    assert [backoff.add(saved_s, max_saved_s=1, at_s=1) for saved_s in (100, -0.9, -3600)] == [
+        False,
+        False,
+        True,
+    ]
     assert backoff.paused_until_s == 9
     assert not backoff.add(0.001, max_saved_s=1, at_s=9)
 
@@ -298,11 +356,14 @@ def test_a_stall_is_soon_forgotten_and_a_lost_site_changes_no_result(
     harness.request_s = 1000.0
     call(session)
     harness.request_s = 1.0
-    assert [call(session), call(session)] == ["application", "edge"]  # the local call has taken 10 s
+
+    # The local call has taken 10 s.
+    assert [call(session), call(session)] == ["application", "edge"]
     with monkeypatch.context() as hung:
         hung.setattr(offloader, "PATIENCE", 0.0)
         hung.setattr(submitter.Submitter, "send", lambda *_: Future())
         assert call(session) == "application"
+
     assert call(session) == "edge"
     for nodes in (harness.servers, harness.device):
         nodes.close()
@@ -319,7 +380,9 @@ def test_a_pause_corrects_a_local_time_that_was_too_low(session: Any, harness: H
 
 @pytest.mark.slow
 @pytest.mark.parametrize("imports", ["drlctl, onnxruntime", "onnxruntime, drlctl"])
-def test_the_patch_reaches_aliases_subclasses_and_older_sessions_but_not_drlctl(file: Path, imports: str) -> None:
+def test_the_patch_reaches_aliases_subclasses_and_older_sessions_but_not_drlctl(
+    file: Path, imports: str
+) -> None:
     script = f"""
 import {imports}, numpy, onnx, shutil
 from onnxruntime import InferenceSession as Alias
@@ -343,7 +406,9 @@ for session in [*sessions, Alias(copy("alias")), Subclass(copy("subclass")), drl
     session.run(None, feed)
 wrap_onnx_model(onnx.load({str(file)!r}))(list(feed.values()))
 """
-    done = subprocess.run([sys.executable, "-c", script], cwd=file.parent, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", script], cwd=file.parent, capture_output=True, text=True, check=True
+    )
     assert re.findall(r"(\w+) runs locally, because (no site|Session)", done.stderr) == [
         ("older", "no site"),
         ("adapted", "Session"),
@@ -352,7 +417,9 @@ wrap_onnx_model(onnx.load({str(file)!r}))(list(feed.values()))
 
 
 def test_external_weights_count_for_the_hash(file: Path) -> None:
-    onnx.save(onnx.load(file), file, save_as_external_data=True, location="weights.bin", size_threshold=0)
+    onnx.save(
+        onnx.load(file), file, save_as_external_data=True, location="weights.bin", size_threshold=0
+    )
     before = hash_source(file)
     file.with_name("weights.bin").write_bytes(np.float32(5).tobytes())
     assert len({"", before, hash_source(file)}) == 3

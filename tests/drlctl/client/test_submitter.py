@@ -1,4 +1,6 @@
-"""Tests of both clients on live nodes: many requests at once, options, errors, and devices that restart."""
+"""Tests of both clients on live nodes: many requests at once, options, errors, and devices that
+restart.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
 from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
-from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401  # `host` is a fixture
+
+# `host` is a fixture.
+from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401
 from tests.drlctl.processes import until, use_home
 from tests.runtime.node.test_process import serving
 
@@ -48,16 +52,23 @@ def device() -> Iterator[str]:
 
 def test_each_thread_gets_its_own_responses(device: str) -> None:
     with drlctl.Client(device) as client, ThreadPoolExecutor(16) as threads:
-        responses = list(threads.map(lambda number: client.infer([number, 0, 0], deadline_s=LIMIT_S), range(400)))
+        responses = list(
+            threads.map(lambda number: client.infer([number, 0, 0], deadline_s=LIMIT_S), range(400))
+        )
         batch = client.infer_batch(np.tile(INPUTS, (4, 1)), deadline_s=LIMIT_S)
-    assert [response.tensors["y"][0, 0] for response in responses] == [5 * number for number in range(400)]
+    assert [response.tensors["y"][0, 0] for response in responses] == [
+        5 * number for number in range(400)
+    ]
     assert [response.prediction for response in batch] == 4 * NAMES
 
 
 def test_each_task_gets_its_own_response_and_one_can_be_cancelled(device: str) -> None:
     async def ask() -> list[drlctl.InferenceResponse]:
         async with drlctl.AsyncClient(device) as client:
-            cancelled, *tasks = (asyncio.create_task(client.infer(row, deadline_s=LIMIT_S)) for row in (INPUTS[0], *INPUTS))
+            cancelled, *tasks = (
+                asyncio.create_task(client.infer(row, deadline_s=LIMIT_S))
+                for row in (INPUTS[0], *INPUTS)
+            )
             await asyncio.sleep(0)
             cancelled.cancel()
             responses = await asyncio.gather(*tasks)
@@ -77,17 +88,33 @@ def test_a_batch_may_fill_one_array_again_and_ends_at_its_first_error(device: st
 
     endless = itertools.chain([INPUTS[0], [1.0]], itertools.repeat(INPUTS[0]))
     with drlctl.Client(device) as client:
-        assert [response.prediction for response in client.infer_batch(frames(), deadline_s=np.float32(LIMIT_S))] == NAMES
+        assert [
+            response.prediction
+            for response in client.infer_batch(frames(), deadline_s=np.float32(LIMIT_S))
+        ] == NAMES
         with pytest.raises(drlctl.InvalidInput, match="must be float32"):
             client.infer_batch(endless, deadline_s=LIMIT_S)
 
 
 def test_model_stream_tenant_and_privacy_limit_reach_the_device(digits_model: Path) -> None:
-    tenants = (TenantConfig(name="shop"), TenantConfig(name="guest", rate_requests_per_s=1e-3, burst_requests=1))
-    topology = Topology(device=TierConfig(filter=FilterConfig(threshold=1.0, max_age_s=LIMIT_S), tenancy=TenancyConfig(tenants=tenants)))
-    config = replace(node("device", digits_model), model_dirs=(str(digits_model), str(add())), topology=topology)
+    tenants = (
+        TenantConfig(name="shop"),
+        TenantConfig(name="guest", rate_requests_per_s=1e-3, burst_requests=1),
+    )
+    topology = Topology(
+        device=TierConfig(
+            filter=FilterConfig(threshold=1.0, max_age_s=LIMIT_S),
+            tenancy=TenancyConfig(tenants=tenants),
+        )
+    )
+    config = replace(
+        node("device", digits_model), model_dirs=(str(digits_model), str(add())), topology=topology
+    )
     with serving(config) as device, drlctl.Client(device.address) as client:
-        frames = [client.infer(SEVEN, stream=stream, deadline_s=LIMIT_S) for stream in ("door", "door", "yard")]
+        frames = [
+            client.infer(SEVEN, stream=stream, deadline_s=LIMIT_S)
+            for stream in ("door", "door", "yard")
+        ]
         guest = client.infer(INPUTS[1], model="net", tenant="guest", deadline_s=LIMIT_S)
         with pytest.raises(drlctl.Overloaded):
             client.infer(INPUTS[1], model="net", tenant="guest", deadline_s=LIMIT_S)
@@ -95,7 +122,12 @@ def test_model_stream_tenant_and_privacy_limit_reach_the_device(digits_model: Pa
             client.infer(SEVEN, tenant="nobody", deadline_s=LIMIT_S)
         with pytest.raises(drlctl.InvalidInput, match="similarity"):
             client.infer(SEVEN, decision="fp32 x0 d0-e1", max_similarity=0, deadline_s=LIMIT_S)
-    assert [(one.prediction, one.outcome.reused) for one in frames] == [("7", "no"), ("7", "filter-unchanged"), ("7", "no")]
+
+    assert [(one.prediction, one.outcome.reused) for one in frames] == [
+        ("7", "no"),
+        ("7", "filter-unchanged"),
+        ("7", "no"),
+    ]
     assert (guest.prediction, guest.model, guest.outcome.tenant) == ("green", "net", "guest")
 
 
@@ -127,9 +159,12 @@ def test_failures_have_types_and_leave_the_client_usable(device: str) -> None:
         assert client.infer(INPUTS[0], deadline_s=LIMIT_S).prediction == "red"
         with pytest.raises(drlctl.DeadlineMissed) as missed:
             client.infer(INPUTS[0], deadline_s=1e-9)
+
     assert isinstance(lost.value, drlctl.RequestFailed)
     assert isinstance(missed.value, TimeoutError)
-    assert pickle.loads(pickle.dumps(missed.value)).response.outcome == missed.value.response.outcome
+    assert (
+        pickle.loads(pickle.dumps(missed.value)).response.outcome == missed.value.response.outcome
+    )
     with pytest.raises(drlctl.PeerLost, match="closed"):
         client.infer(INPUTS[0])
 
@@ -153,6 +188,7 @@ def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) 
         waiting = thread.submit(client.infer, INPUTS[1], deadline_s=LIMIT_S)
         with serving(node("device", new)) as device, stand_for_machine(device.address):
             second = waiting.result()
+
     assert [(one.prediction, one.version) for one in (first, second)] == [
         ("red", load_manifest(old).version),
         ("green", load_manifest(new).version),
@@ -161,7 +197,11 @@ def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) 
 
 @pytest.mark.long
 def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> None:
-    address = f"ipc://@drlctl-test-{os.getpid()}" if os.uname().sysname == "Linux" else f"ipc://{tmp_path}/device"
+    address = (
+        f"ipc://@drlctl-test-{os.getpid()}"
+        if os.uname().sysname == "Linux"
+        else f"ipc://{tmp_path}/device"
+    )
     process = launch_node(replace(node("device", add()), listen=address), tmp_path)
     try:
         with drlctl.Client(address) as client, ThreadPoolExecutor(1) as thread:

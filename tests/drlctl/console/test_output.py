@@ -46,19 +46,28 @@ def test_progress_off_a_terminal_is_plain_lines(capsys: pytest.CaptureFixture[st
             line(f"episode {number}", number / 100)
     captured = capsys.readouterr()
     assert captured.out == ""
-    assert [text[9:].strip() for text in captured.err.splitlines()] == [f"{number}% episode {number}" for number in (0, 25, 50, 75)]
+    assert [text[9:].strip() for text in captured.err.splitlines()] == [
+        f"{number}% episode {number}" for number in (0, 25, 50, 75)
+    ]
     assert "\x1b" not in captured.err
 
 
-def test_progress_on_a_terminal_is_one_bar_with_the_time_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_on_a_terminal_is_one_bar_with_the_time_left(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It is as wide as the terminal, and gone at the end."""
     terminal = terminal_on_stderr(monkeypatch)
     monkeypatch.setattr(output, "REFRESH_PERIOD_S", 0.0)  # every call draws
     with ProgressLine() as line:
         for share in (0.1, 0.2, 0.3, 0.4, 0.5):
             line("a long step [bold] " + "word " * 40, share)
-    lines = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", terminal.getvalue()).replace("\r", "\n").splitlines()
-    assert any(re.search(r" \d0% \d:\d\d:\d\d a long step \[bold\] word.*… *$", text) for text in lines), lines
+
+    lines = (
+        re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", terminal.getvalue()).replace("\r", "\n").splitlines()
+    )
+    assert any(
+        re.search(r" \d0% \d:\d\d:\d\d a long step \[bold\] word.*… *$", text) for text in lines
+    ), lines
     assert all(any(f" {percent}% " in text for text in lines) for percent in (10, 20, 30, 40, 50))
     assert all(len(text) <= 80 for text in lines)
     assert terminal.getvalue().endswith("\x1b[2K")
@@ -68,7 +77,11 @@ def test_notes_are_wrapped_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
     """Between words."""
     terminal = terminal_on_stderr(monkeypatch)
     note("word " * 40)
-    assert [text.split() for text in terminal.getvalue().splitlines()] == [["word"] * 16, ["word"] * 15, ["word"] * 9]
+    assert [text.split() for text in terminal.getvalue().splitlines()] == [
+        ["word"] * 16,
+        ["word"] * 15,
+        ["word"] * 9,
+    ]
 
 
 def test_notes_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
@@ -93,7 +106,11 @@ def test_notes_go_to_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_every_exception_becomes_a_message_and_a_code(
-    exc: BaseException, code: int, words: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    exc: BaseException,
+    code: int,
+    words: str,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every exception gives a message and a documented exit code, without a traceback."""
     monkeypatch.delenv("DRLCTL_DEBUG", raising=False)
@@ -118,15 +135,29 @@ def test_host_and_port() -> None:
     assert parse_host_port("[::1]:0") == ("::1", 0)
 
 
-@pytest.mark.parametrize("text", ["", "9100", "localhost", ":9100", "localhost:", "localhost:x", "localhost:70000", "localhost:-1"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "9100",
+        "localhost",
+        ":9100",
+        "localhost:",
+        "localhost:x",
+        "localhost:70000",
+        "localhost:-1",
+    ],
+)
 def test_invalid_addresses_are_refused(text: str) -> None:
     """Other texts are refused with an example."""
     with pytest.raises(InvalidConfig, match=r"127\.0\.0\.1:9100"):
         parse_host_port(text)
 
 
-def test_text_of_a_peer_cannot_control_the_terminal_or_begin_a_line(capsys: pytest.CaptureFixture[str]) -> None:
-    """In text, notes, tables and errors.  Letters and markup stay as they are."""
+def test_text_of_a_peer_cannot_control_the_terminal_or_begin_a_line(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """In text, notes, tables and errors. Letters and markup stay as they are."""
     print_text(HOSTILE)
     note(HOSTILE)
     print_grid(Grid(header=(HOSTILE,), rows=((HOSTILE,),)))
@@ -136,7 +167,9 @@ def test_text_of_a_peer_cannot_control_the_terminal_or_begin_a_line(capsys: pyte
     assert all(line.isprintable() and not line.startswith("forged") for line in shown.split("\n"))
 
 
-def test_json_has_the_text_of_a_peer_without_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_has_the_text_of_a_peer_without_control_characters(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """Programs still read the same text."""
     for show in (print_json, print_line):
         show({"name": HOSTILE})

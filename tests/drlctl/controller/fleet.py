@@ -46,9 +46,20 @@ class Honest:
             is_tried = turn is not None and turn.is_candidates
             self.num_requests += 1
             self.num_tried += is_tried
-            has_failed = draw.random() < self.failing[is_tried] or self.outage_s[0] < now_s < self.outage_s[1]
-            cost = MISS_COST if has_failed else self.usual_cost * draw.lognormvariate(0.0, self.spread) * (self.factor if is_tried else 1.0)
-            canary.add(name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True)
+            has_failed = (
+                draw.random() < self.failing[is_tried]
+                or self.outage_s[0] < now_s < self.outage_s[1]
+            )
+            cost = (
+                MISS_COST
+                if has_failed
+                else self.usual_cost
+                * draw.lognormvariate(0.0, self.spread)
+                * (self.factor if is_tried else 1.0)
+            )
+            canary.add(
+                name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True
+            )
         self._turn = canary.get_turn(name)
 
 
@@ -60,9 +71,15 @@ def idle(*_: object) -> None:
 
 
 def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[Verdict, float]:
-    """The verdict and its time.  `restart_every`: after so many reports, a new Canary with another clock reads the saved state."""
+    """The verdict and its time.
+
+    `restart_every`: after so many reports, a new Canary with another clock reads the saved state.
+    """
     canary = Canary(MISS_COST)
-    named = {f"device {number}": (device, random.Random(f"{seed} {number}")) for number, device in enumerate(devices)}
+    named = {
+        f"device {number}": (device, random.Random(f"{seed} {number}"))
+        for number, device in enumerate(devices)
+    }
     offset_s = 0.0
     for step in range(1, 100_000):
         now_s = step * ROLLOUT_PERIOD_S
@@ -72,6 +89,8 @@ def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[V
         if canary.verdict is not None:
             return canary.verdict, now_s
         if restart_every and step % restart_every == 0:
-            canary = Canary(MISS_COST, msgspec.json.decode(msgspec.json.encode(canary.state), type=CanaryState))
+            canary = Canary(
+                MISS_COST, msgspec.json.decode(msgspec.json.encode(canary.state), type=CanaryState)
+            )
             offset_s -= 1000.0
     raise AssertionError("no verdict")

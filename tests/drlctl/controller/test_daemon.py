@@ -18,7 +18,16 @@ import pytest
 from drlctl.agents.learned.bundle import pack_bundle, save_bundle
 from drlctl.operate.founding import prepare_controller, prepare_node
 from drlctl.runtime.keys.keyring import Keyring, make_keys
-from drlctl.runtime.messages import ControllerReport, FitStop, Membership, MembershipQuery, Ping, Pong, Refused, StatusQuery
+from drlctl.runtime.messages import (
+    ControllerReport,
+    FitStop,
+    Membership,
+    MembershipQuery,
+    Ping,
+    Pong,
+    Refused,
+    StatusQuery,
+)
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
@@ -28,7 +37,15 @@ from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import RESPONSE_LIMIT_S, Asker, DaemonProcess, asker, daemon, run_joined, until
+from tests.drlctl.processes import (
+    RESPONSE_LIMIT_S,
+    Asker,
+    DaemonProcess,
+    asker,
+    daemon,
+    run_joined,
+    until,
+)
 from tests.envs.profiles import make_observation
 
 pytestmark = pytest.mark.timed
@@ -41,9 +58,17 @@ def test_a_device_joins_and_decides_with_the_served_bundle(shared: DaemonProcess
     policies = {"digits-cnn": pack_bundle(make_bundle()).manifest.digest}
     assert shared.ready["policies"] == policies
     assert psutil.Process(shared.process.pid).children() == []
-    with run_joined(shared, "device") as device, Context() as context, Session(context, device.ready["address"]) as session:
+    with (
+        run_joined(shared, "device") as device,
+        Context() as context,
+        Session(context, device.ready["address"]) as session,
+    ):
         outcome = session.infer("digits-cnn", np.zeros((1, 1, 64, 64), np.uint8), 30.0)
-        assert (outcome.status, outcome.decided_by, session.status().policy.digests) == ("ok", "policy", policies)
+        assert (outcome.status, outcome.decided_by, session.status().policy.digests) == (
+            "ok",
+            "policy",
+            policies,
+        )
         until(lambda: shared.status()["decisions"] == {"policy/policy": 1})
 
 
@@ -62,13 +87,20 @@ def test_only_another_bundle_is_another_release(bundle_path: Path, tmp_path: Pat
         prepare_controller(site, bundle_path, "", "", ())
         releases = ReleaseFolder(site)
         assert releases.numbers() == numbers
-        assert releases.read(releases.find_present()).release.policies["digits-cnn"].digest == digest
+        assert (
+            releases.read(releases.find_present()).release.policies["digits-cnn"].digest == digest
+        )
 
 
-def test_a_second_controller_changes_nothing(shared: DaemonProcess, bundle_path: Path, run_here: RunHere) -> None:
+def test_a_second_controller_changes_nothing(
+    shared: DaemonProcess, bundle_path: Path, run_here: RunHere
+) -> None:
     save_bundle(make_bundle(seed=1), bundle_path)
     for arguments in ([], [str(bundle_path)]):
-        assert "another controller serves" in run_here("serve", "--site", str(shared.site), *arguments, cwd=bundle_path).stderr
+        assert (
+            "another controller serves"
+            in run_here("serve", "--site", str(shared.site), *arguments, cwd=bundle_path).stderr
+        )
     assert ReleaseFolder(shared.site).numbers() == [1]
 
 
@@ -135,7 +167,9 @@ def test_malformed_messages_are_counted(shared: DaemonProcess, peer: Asker, what
 
 
 @pytest.mark.long
-def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_networks(running: DaemonProcess) -> None:
+def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_networks(
+    running: DaemonProcess,
+) -> None:
     running.signal(signal.SIGTERM)
     assert running.process.wait(RESPONSE_LIMIT_S) == 0
     with daemon(running.site) as again:
@@ -149,8 +183,13 @@ def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_ne
 @pytest.mark.long
 @pytest.mark.parametrize("module", ["drlctl.controller.daemon", "drlctl.operate.node"])
 def test_its_modules_import_no_learning_framework(module: str) -> None:
-    """Importing all that the daemon or a node needs loads no learning framework, no rich, and nothing that could unpickle a policy."""
-    code = f"import sys, {module}; print({{'torch', 'stable_baselines3', 'cloudpickle', 'gymnasium', 'rich'}} & {{*sys.modules}})"
+    """Importing all that the daemon or a node needs loads no learning framework, no rich, and
+    nothing that could unpickle a policy.
+    """
+    code = (
+        f"import sys, {module}; print({{'torch', 'stable_baselines3', 'cloudpickle', 'gymnasium',"
+        " 'rich'} & {*sys.modules})"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
 

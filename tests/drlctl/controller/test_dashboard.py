@@ -36,7 +36,10 @@ def browser() -> Iterator[Any]:
     playwright = pytest.importorskip("playwright.sync_api", reason="needs the extra `ci`")
     if (chromium := shutil.which("chromium")) is None:
         pytest.skip("needs chromium on the PATH")
-    with playwright.sync_playwright() as driver, contextlib.closing(driver.chromium.launch(executable_path=chromium)) as started:
+    with (
+        playwright.sync_playwright() as driver,
+        contextlib.closing(driver.chromium.launch(executable_path=chromium)) as started,
+    ):
         yield started
 
 
@@ -44,13 +47,24 @@ def test_a_point_has_the_figures_of_its_step() -> None:
     supervisor, harness = supervised()
     ended, now_s = harness.run(0.25)[0], [100.0]
     history = supervisor.history = History(lambda: now_s[0])
-    for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("late", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
-        history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
-    assert [request.ended.status for request in history.missed.list_entries()] == ["late", "deadline"]
+    for status, latency_s, cost, correct in (
+        ("ok", 1.0, 1.0, True),
+        ("late", 21.0, 2.0, False),
+        ("deadline", 99.0, 6.0, None),
+    ):
+        history.add(
+            "d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None
+        )
+
+    assert [request.ended.status for request in history.missed.list_entries()] == [
+        "late",
+        "deadline",
+    ]
     (device,) = supervisor.devices.values()
     for now_s[0] in (100.5, 101.5, 102.5):
         supervisor.tick(harness.now_s)
         device.report = replace(device.report, rate_per_s=7.0, nodes=device.report.nodes[:1])
+
     first, second = history.points
     assert (first.num_requests, first.num_labelled, first.num_wrong) == (3, 2, 1)
     assert first.latencies_s == pytest.approx([11.0, 20.8])
@@ -78,7 +92,9 @@ def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slowdown", [1, 3])
-def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slowdown: float) -> None:
+def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(
+    slowdown: float,
+) -> None:
     supervisor, harness = supervised(max_drift=1.5)
     harness.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
     harness.run(30)
@@ -89,7 +105,9 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     assert (explained.decider, best.preference is None) == (
         ("the policy", False) if slowdown == 1 else ("the queue-price heuristic (drift)", True)
     )
-    assert {"device", "edge", "cloud"} <= {candidate.choice.place for candidate in explained.candidates}
+    assert {"device", "edge", "cloud"} <= {
+        candidate.choice.place for candidate in explained.candidates
+    }
 
 
 def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_price() -> None:
@@ -97,18 +115,29 @@ def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_pric
     harness.run(0.25)
     request = supervisor.history.latest[-1]
     seen = replace(request.origin.observation, deadline_s=0.001, prices=(99.0, 0.0, 0.0))
-    candidates = explain(request._replace(origin=replace(request.origin, observation=seen)), supervisor.loaded.policies).candidates
+    candidates = explain(
+        request._replace(origin=replace(request.origin, observation=seen)),
+        supervisor.loaded.policies,
+    ).candidates
     (chosen,) = (each for each in candidates if each.is_chosen)
-    measured = supervisor.loaded.comparers[seen.model].compute_cost(replace(request.ended, status="late", deadline_s=0.001))
+    measured = supervisor.loaded.comparers[seen.model].compute_cost(
+        replace(request.ended, status="late", deadline_s=0.001)
+    )
     assert chosen.cost == pytest.approx(measured, abs=0.03)
     assert chosen.total > 50 * measured
 
 
 @pytest.mark.parametrize("has_labels", [True, False])
-def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_labels(has_labels: bool) -> None:
+def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_labels(
+    has_labels: bool,
+) -> None:
     model = true_model()
-    model = replace(model, expected_error=tuple(error * has_labels for error in model.expected_error))
-    supervisor = Supervisor(released(pack_bundle(make_bundle(cost_model=model, scale=5.0))), Metrics(lambda: True))
+    model = replace(
+        model, expected_error=tuple(error * has_labels for error in model.expected_error)
+    )
+    supervisor = Supervisor(
+        released(pack_bundle(make_bundle(cost_model=model, scale=5.0))), Metrics(lambda: True)
+    )
     device_of(supervisor, b"first").run(0.25)
     explained = explain(supervisor.history.latest[-1], supervisor.loaded.policies)
     totals = [each.total for each in explained.candidates]
@@ -117,9 +146,13 @@ def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_lab
 
 
 def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
-    supervisor = Supervisor(released(heuristic_bundle(), policy_spec="random"), Metrics(lambda: True))
+    supervisor = Supervisor(
+        released(heuristic_bundle(), policy_spec="random"), Metrics(lambda: True)
+    )
     device_of(supervisor, b"first").run(1)
-    candidates = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies).candidates
+    candidates = explain(
+        supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies
+    ).candidates
     assert [one.preference for one in candidates if one.is_chosen] == [None]
 
 
@@ -143,7 +176,12 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         supervisor.tick(harness.now_s)
 
     with contextlib.closing(
-        HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0], tmp_path))
+        HttpStatus(
+            "127.0.0.1:0",
+            NodeHealth(),
+            "secret",
+            more=make_page_routes(supervisor, lambda: is_ready[0], tmp_path),
+        )
     ) as http:
         tab = browser.new_page()
         tab.on("pageerror", lambda error: errors.append(error))
@@ -156,7 +194,10 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge", "cloud"]
         tab.wait_for_selector("#why .chosen:has-text('edge')")
         ended = supervisor.history.latest[-1].ended
-        assert f"Completed in {ended.latency_s * 1e3:.0f} ms; its SLO was {ended.deadline_s * 1e3:.0f} ms" in tab.inner_text("#why")
+        assert (
+            f"Completed in {ended.latency_s * 1e3:.0f} ms; its SLO was"
+            f" {ended.deadline_s * 1e3:.0f} ms"
+        ) in tab.inner_text("#why")
 
         harness.slowdowns = {"uplink": 10}
         run(4)
@@ -168,12 +209,28 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         tab.wait_for_selector("#latency path[d^='M']", state="attached")
         assert tab.is_hidden("#correct")
         for correct in (True, True, True, False):
-            supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct), 1.0)
+            supervisor.history.add(
+                HOSTILE_NAME,
+                replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct),
+                1.0,
+            )
         tab.wait_for_selector("#correct .figure:has-text('75% of 4')")
         assert tab.is_hidden("#controls")
         assert tab.is_hidden("#training")
-        record = RoundRecord(round=1, tau=7, tau_by="policy", at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0)
-        SiteJob(job=FitJob(model="net"), initial_loss=2.0, rounds=(record, replace(record, round=2))).save(tmp_path)
+        record = RoundRecord(
+            round=1,
+            tau=7,
+            tau_by="policy",
+            at_s=1.0,
+            clients=(),
+            loss=1.0,
+            compute_s=1.0,
+            transfer_s=0.0,
+            waiting_s=0.0,
+        )
+        SiteJob(
+            job=FitJob(model="net"), initial_loss=2.0, rounds=(record, replace(record, round=2))
+        ).save(tmp_path)
         tab.wait_for_selector("#tau .figure:has-text('7 steps set by the policy')")
         tab.wait_for_selector("#loss path[d*='L']", state="attached")
         for width in (1280, 390):

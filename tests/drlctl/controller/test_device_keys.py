@@ -12,7 +12,14 @@ from drlctl.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
 from drlctl.controller.supervisor import MAX_DEVICES
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
-from tests.drlctl.harness import Harness, device_of, digest_of, heuristic_bundle, released, supervised
+from tests.drlctl.harness import (
+    Harness,
+    device_of,
+    digest_of,
+    heuristic_bundle,
+    released,
+    supervised,
+)
 
 
 def report_of(name: str) -> DeviceReport:
@@ -28,14 +35,20 @@ def test_all_connections_of_a_key_have_its_name_and_one_place() -> None:
     for number in range(MAX_DEVICES + 1):
         supervisor.read(Sender(b"%d" % number, holder_of("liar")), report_of("camera"), 0.0)
     supervisor.read(Sender(b"honest", holder_of("camera")), report_of("device"), 0.0)
-    supervisor.read(Sender(b"honest", holder_of("liar")), report_of("camera"), 0.0)  # a sender can choose the id of its connection
-    assert [(device.name, device.report.name) for device in supervisor.devices.values()] == [("liar", "camera"), ("camera", "device")]
+    # A sender can choose the id of its connection.
+    supervisor.read(Sender(b"honest", holder_of("liar")), report_of("camera"), 0.0)
+    assert [(device.name, device.report.name) for device in supervisor.devices.values()] == [
+        ("liar", "camera"),
+        ("camera", "device"),
+    ]
 
 
 def test_devices_with_the_controllers_own_key_name_themselves() -> None:
     supervisor, _ = supervised()
     for name in ("left", "right"):
-        supervisor.read(Sender(name.encode(), holder_of("this key", is_self=True)), report_of(name), 0.0)
+        supervisor.read(
+            Sender(name.encode(), holder_of("this key", is_self=True)), report_of(name), 0.0
+        )
     assert list(supervisor.drift) == ["left", "right"]
 
 
@@ -75,10 +88,15 @@ def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate() -> Non
     def connect(name: str, claimed: str) -> Harness:
         harness = device_of(supervisor, b"%d" % next(numbers), holder_of(name))
         harness.name = claimed
-        harness.hidden_joules = lambda origin: 5.0 * ((origin.digest == present) == (name == "liar"))
+        harness.hidden_joules = lambda origin: (
+            5.0 * ((origin.digest == present) == (name == "liar"))
+        )
         return harness
 
-    harnesses = [*(connect("liar", claimed) for claimed in "abcab"), *(connect(name, "device") for name in "abc")]
+    harnesses = [
+        *(connect("liar", claimed) for claimed in "abcab"),
+        *(connect(name, "device") for name in "abc"),
+    ]
     supervisor.offer(released(heuristic_bundle(made_at="2021")))
     while supervisor.view.candidate:
         for harness in harnesses:

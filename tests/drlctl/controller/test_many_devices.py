@@ -1,4 +1,6 @@
-"""Tests of a controller with many devices: it follows all, shows the worst, and says when it is at a limit."""
+"""Tests of a controller with many devices: it follows all, shows the worst, and says when it is at
+a limit.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,22 @@ from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
-from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, ReleaseView
+from drlctl.runtime.messages import (
+    ControllerReport,
+    DeviceReport,
+    NodeReport,
+    NodeTelemetry,
+    Outcome,
+    ReleaseView,
+)
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.drlctl.harness import device_of, heuristic_bundle, released, supervised
 
-EMPTY = DeviceReport(name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=())
+EMPTY = DeviceReport(
+    name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=()
+)
 BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
 OWN = ControllerReport(request_id=1, pid=1, stopping=False)
 
@@ -40,8 +51,15 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
     now_s = time.monotonic()
     release = ReleaseView(present=supervisor.view.present)
     hear(supervisor, range(270), replace(BUSY, release=release), now_s)
-    hear(supervisor, range(270, 300), replace(BUSY, release=ReleaseView(error="the disk is full")), now_s)
-    supervisor.read_node(Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s)
+    hear(
+        supervisor,
+        range(270, 300),
+        replace(BUSY, release=ReleaseView(error="the disk is full")),
+        now_s,
+    )
+    supervisor.read_node(
+        Sender(b"edge"), NodeReport(name="edge", tier="edge", release=release), now_s
+    )
     for name, slowdown in (("slow", 10), ("slowest", 20)):
         harness = device_of(supervisor, name.encode())
         harness.name = name
@@ -51,14 +69,21 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
     screen = io.StringIO()
     print_status(build_status({"controller": add_devices(OWN, supervisor, now_s)}), screen)
     assert len(screen.getvalue().splitlines()) < 50
-    for text in ("follows 302 devices", "and 27 more of the kind `release`", "slowest sees drift", "14 behind"):
+    for text in (
+        "follows 302 devices",
+        "and 27 more of the kind `release`",
+        "slowest sees drift",
+        "14 behind",
+    ):
         assert text in " ".join(screen.getvalue().split())
     page = take_snapshot(supervisor)
     assert (page.num_devices, len(page.devices), page.num_faulty) == (302, SHOWN_DEVICES, 32)
     assert {"d270", "slowest"} <= {device.name for device in page.devices}
 
 
-def test_a_device_without_room_is_in_the_log_and_the_status(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_device_without_room_is_in_the_log_and_the_status(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr("drlctl.controller.supervisor.MAX_DEVICES", 2)
     metrics = Metrics(lambda: True)
     supervisor = Supervisor(released(heuristic_bundle()), metrics)
@@ -90,7 +115,9 @@ def test_a_log_with_more_devices_than_entries_has_the_newest() -> None:
     assert log.list_entries() == [7, 8, 9]
 
 
-def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     looks: list[int] = []
     monkeypatch.setattr(guard, "traffic", lambda fd: looks.append(fd) or Traffic())
     monkeypatch.setattr(guard, "_free_files", lambda: 1000)
@@ -98,6 +125,7 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
     watching = guard.ConnectionGuard(1, None, 0)
     for fd in range(1000):
         watching.add_connection(fd)
+
     numbers = []
     for at_s, megabytes in ((1.0, 100), (1.5, 101), (1.6, 120), (2.5, 120), (2.7, 120)):
         with monkeypatch.context() as patch:
@@ -110,8 +138,12 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
 
 @pytest.mark.long
 @pytest.mark.live
-def test_a_real_controller_follows_the_devices_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The benchmark fails unless all devices get each release, and the controller notices those that are slow or broken."""
+def test_a_real_controller_follows_the_devices_of_the_benchmark(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The benchmark fails unless all devices get each release, and the controller notices those
+    that are slow or broken.
+    """
     monkeypatch.setattr(many_devices, "STEADY_S", 0.0)
     monkeypatch.setattr("sys.argv", ["many_devices", "--devices", "24", "--rate", "20"])
     many_devices.main()

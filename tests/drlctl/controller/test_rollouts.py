@@ -1,4 +1,6 @@
-"""Tests of an operator's releases at the controller: waiting for the nodes, the canary, the way back, and a restart."""
+"""Tests of an operator's releases at the controller: waiting for the nodes, the canary, the way
+back, and a restart.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +44,18 @@ def started(present: LoadedRelease) -> Supervisor:
 
 
 def hear(supervisor: Supervisor, at_s: float, **holding: LoadedRelease) -> None:
-    """Each named node holds one release.  Those whose names begin with `edge` are servers."""
+    """Each named node holds one release. Those whose names begin with `edge` are servers."""
     for name, loaded in holding.items():
         view = ReleaseView(present=number_of(loaded), held=(number_of(loaded),))
         if name.startswith("edge"):
-            supervisor.read_node(Sender(name.encode()), NodeReport(name=name, tier="edge", release=view), at_s)
+            supervisor.read_node(
+                Sender(name.encode()), NodeReport(name=name, tier="edge", release=view), at_s
+            )
         else:
             supervisor.read(
-                Sender(name.encode()), DeviceReport(name=name, emulated=False, nodes=(), links=(), ended=(), release=view), at_s
+                Sender(name.encode()),
+                DeviceReport(name=name, emulated=False, nodes=(), links=(), ended=(), release=view),
+                at_s,
             )
     supervisor.tick(at_s)
 
@@ -61,6 +67,7 @@ def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> N
     supervisor.offer(new, "direct")
     for at_s in (1.0, 1000.0):
         hear(supervisor, at_s, edge=old, a=new, b=new, c=old)
+
     assert supervisor.view.news == f"release {number_of(new)} is being fetched: waiting for c, edge"
     for at_s, present in ((1001.0, old), (1000.0 + PATIENCE_S, old), (1001.0 + PATIENCE_S, new)):
         hear(supervisor, at_s, edge=new, a=new, b=new, c=old)
@@ -84,6 +91,7 @@ def test_each_rollback_goes_back_one_release_and_no_node_holds_it_up() -> None:
     for loaded in (second, third):
         supervisor.offer(loaded, "direct")
         hear(supervisor, 0.0, edge=loaded)
+
     for at_s, loaded in ((10.0, second), (20.0, first)):
         assert supervisor.state(0).earlier[-1] == number_of(loaded)
         supervisor.offer(loaded, "back")
@@ -108,12 +116,16 @@ def test_a_canary_names_the_devices_whose_requests_it_waits_for() -> None:
     supervisor.offer(new := version("new"))
     for at_s in (0.0, 9.0):
         hear(supervisor, at_s, camera=new)
-    assert supervisor.view.news.endswith("is in canary: 0 of 12 to 72 rounds measured; waiting for requests on camera")
+    assert supervisor.view.news.endswith(
+        "is in canary: 0 of 12 to 72 rounds measured; waiting for requests on camera"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("joules", "result"), [(0.0, "accepted"), (20.0, "rolled back")])
-def test_a_canary_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
+def test_a_canary_ends_although_the_controller_restarts_again_and_again(
+    joules: float, result: str
+) -> None:
     old, new = version("old"), version("new")
     supervisor = started(old)
     harness = device_of(supervisor, b"first")
@@ -128,16 +140,25 @@ def test_a_canary_ends_although_the_controller_restarts_again_and_again(joules: 
         supervisor.offer(new, state.mode, msgspec.json.decode(state.canary, type=CanaryState))
         harness.exchange = device_of(supervisor, b"first").exchange
         harness.run(2.5)
+
     assert f"is {result}" in supervisor.view.news
     assert supervisor.loaded is (new if result == "accepted" else old)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("old_error", "joules", "result"), [(0.0, 0.0, "accepted"), (0.5, 3.0, "rolled back")])
-def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(old_error: float, joules: float, result: str) -> None:
+@pytest.mark.parametrize(
+    ("old_error", "joules", "result"), [(0.0, 0.0, "accepted"), (0.5, 3.0, "rolled back")]
+)
+def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
+    old_error: float, joules: float, result: str
+) -> None:
     def erring(name: str, error: float) -> LoadedRelease:
         model = true_model()
-        model = replace(model, expected_error=(error,) * len(model.expected_error), objective=replace(model.objective, error=20.0))
+        model = replace(
+            model,
+            expected_error=(error,) * len(model.expected_error),
+            objective=replace(model.objective, error=20.0),
+        )
         return released(heuristic_bundle(model, made_at=name), version=name)
 
     new = erring("new", 0.5)
@@ -155,14 +176,20 @@ def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_can
     supervisor = started(old := version("old"))
     hear(supervisor, 0.0, camera=old)
     supervisor.offer(released(heuristic_bundle(), "old", policy_spec="own:Rule"), "direct")
-    view = ReleaseView(present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed")
-    supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
+    view = ReleaseView(
+        present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed"
+    )
+    supervisor.read(
+        Sender(b"camera"),
+        DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view),
+        1.0,
+    )
     assert supervisor.loaded is old
     assert supervisor.view.news.endswith(f"is withdrawn: on camera, {view.error}")
 
 
 def make_site(folder: Path, num_releases: int) -> Path:
-    """A site with so many releases of policies.  The last one is ordered."""
+    """A site with so many releases of policies. The last one is ordered."""
     site = folder / "site"
     for seed in range(num_releases):
         save_bundle(make_bundle(seed), folder / "bundle")
@@ -171,7 +198,9 @@ def make_site(folder: Path, num_releases: int) -> Path:
 
 
 @pytest.mark.slow
-def test_without_a_state_or_an_order_the_controller_starts_with_the_newest_release(tmp_path: Path) -> None:
+def test_without_a_state_or_an_order_the_controller_starts_with_the_newest_release(
+    tmp_path: Path,
+) -> None:
     site = make_site(tmp_path, 2)
     for path in ReleaseFolder(site).path.glob("order.*"):
         path.unlink()

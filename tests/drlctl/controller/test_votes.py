@@ -48,12 +48,19 @@ def test_the_vote_of_a_device(costs: list[float], is_for: bool | None) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("spread", "num_seeds"), [(0.3, 60), (0.8, 20)])
 def test_a_policy_that_is_a_fifth_dearer_is_always_withdrawn(spread: float, num_seeds: int) -> None:
-    assert {run([Honest(factor=1.2, spread=spread)], seed)[0].result for seed in range(num_seeds)} == {"rolled_back"}
+    assert {
+        run([Honest(factor=1.2, spread=spread)], seed)[0].result for seed in range(num_seeds)
+    } == {"rolled_back"}
 
 
 @pytest.mark.parametrize(("factor", "result"), [(1.0, "accepted"), (1.2, "rolled_back")])
-def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(factor: float, result: str) -> None:
-    models = [Honest(factor=0.5, model="costly"), Honest(5.0, factor, model="cheap", usual_cost=0.01)]
+def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(
+    factor: float, result: str
+) -> None:
+    models = [
+        Honest(factor=0.5, model="costly"),
+        Honest(5.0, factor, model="cheap", usual_cost=0.01),
+    ]
     assert run([lambda *arguments: [model(*arguments) for model in models]])[0].result == result
 
 
@@ -78,10 +85,25 @@ def test_the_candidate_has_one_turn_of_each_round_and_on_average_the_middle_one(
 
 @pytest.mark.parametrize(
     ("votes", "result"),
-    [("+", True), ("+?", None), ("+-", None), ("+!", False), ("!?", False), ("++!", True), ("++!?", None), ("++--", None), ("++!!", False)],
+    [
+        ("+", True),
+        ("+?", None),
+        ("+-", None),
+        ("+!", False),
+        ("!?", False),
+        ("++!", True),
+        ("++!?", None),
+        ("++--", None),
+        ("++!!", False),
+    ],
 )
 def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, result: bool | None) -> None:
-    kinds = {"+": Vote(True, "", is_final=False), "-": Vote(False, "", is_final=False), "!": Vote(False, ""), "?": None}
+    kinds = {
+        "+": Vote(True, "", is_final=False),
+        "-": Vote(False, "", is_final=False),
+        "!": Vote(False, ""),
+        "?": None,
+    }
     majority = find_majority([kinds[each] for each in votes])
     assert (majority and majority.is_for) == result
 
@@ -92,11 +114,18 @@ def test_a_release_that_is_as_good_is_rarely_withdrawn_and_has_a_quarter_of_the_
     devices = [Honest(failing=(0.01, 0.01)) for _ in range(50)]
     results = [run([device], seed)[0].result for seed, device in enumerate(devices)]
     assert results.count("rolled_back") <= 1
-    assert statistics.fmean(device.num_tried / device.num_requests for device in devices) == pytest.approx(0.25, abs=0.01)
+    assert statistics.fmean(
+        device.num_tried / device.num_requests for device in devices
+    ) == pytest.approx(0.25, abs=0.01)
 
 
-@pytest.mark.parametrize(("factor", "failing", "reason"), [(10.0, 0.0, "3 times as much"), (1.0, 1.0, "its requests fail")])
-def test_a_grossly_bad_candidate_gets_few_requests(factor: float, failing: float, reason: str) -> None:
+@pytest.mark.parametrize(
+    ("factor", "failing", "reason"),
+    [(10.0, 0.0, "3 times as much"), (1.0, 1.0, "its requests fail")],
+)
+def test_a_grossly_bad_candidate_gets_few_requests(
+    factor: float, failing: float, reason: str
+) -> None:
     for seed in range(10):
         device = Honest(factor=factor, failing=(0.0, failing))
         verdict, _ = run([device], seed)
@@ -119,10 +148,16 @@ def test_an_outage_is_not_blamed_on_a_release(length_s: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rates_per_s", [(0.1,), (20, 20), (20, 0.1), (20, 0), (20, 1, 0.1, 0.1), (20, 0, 0, 0)], ids=str)
+@pytest.mark.parametrize(
+    "rates_per_s", [(0.1,), (20, 20), (20, 0.1), (20, 0), (20, 1, 0.1, 0.1), (20, 0, 0, 0)], ids=str
+)
 @pytest.mark.parametrize(("factor", "result"), [(0.6, "accepted"), (2.0, "rolled_back")])
-def test_unequal_and_idle_devices_reach_a_verdict(rates_per_s: tuple[float, ...], factor: float, result: str) -> None:
-    verdict, at_s = run([Honest(rate_per_s, factor) if rate_per_s else idle for rate_per_s in rates_per_s])
+def test_unequal_and_idle_devices_reach_a_verdict(
+    rates_per_s: tuple[float, ...], factor: float, result: str
+) -> None:
+    verdict, at_s = run(
+        [Honest(rate_per_s, factor) if rate_per_s else idle for rate_per_s in rates_per_s]
+    )
     assert verdict.result == result
     assert at_s < 900
 
@@ -135,13 +170,24 @@ def test_a_harmed_device_leaves_the_canary_while_the_others_go_on() -> None:
     assert harmed.num_tried <= 25
 
 
-@pytest.mark.parametrize("has_turns", [False, True], ids=["no device takes part", "the fallback decides"])
+@pytest.mark.parametrize(
+    "has_turns", [False, True], ids=["no device takes part", "the fallback decides"]
+)
 def test_a_candidate_that_decides_nothing_fails(has_turns: bool) -> None:
     def device(canary: Canary, name: str, *_: object) -> None:
         for _ in range(5):
-            canary.add(name, "model", canary.turn.number if has_turns else 10**6, 1.0, has_failed=False, is_decided=False)
+            canary.add(
+                name,
+                "model",
+                canary.turn.number if has_turns else 10**6,
+                1.0,
+                has_failed=False,
+                is_decided=False,
+            )
 
-    assert run([device])[0].reason.startswith("its policy fails" if has_turns else "it could decide too few")
+    assert run([device])[0].reason.startswith(
+        "its policy fails" if has_turns else "it could decide too few"
+    )
 
 
 @pytest.mark.parametrize("factor", [0.8, 1.3, 10.0])
@@ -170,7 +216,14 @@ class Liar:
             turn = canary.turn
             side = turn is not None and turn.is_candidates
             number = turn and max(0, turn.number + self.turn_offset)
-            canary.add(name, "model", number, self.costs[side], has_failed=self.failing[side], is_decided=True)
+            canary.add(
+                name,
+                "model",
+                number,
+                self.costs[side],
+                has_failed=self.failing[side],
+                is_decided=True,
+            )
 
 
 COSTS = st.sampled_from([0.0, 0.3, 4.0, 1e300, math.inf, math.nan]) | st.floats()
@@ -209,8 +262,11 @@ def test_the_first_device_to_connect_does_not_judge_alone() -> None:
     for step in range(520):
         Liar(32, (4.0, 0.0))(canary, "liar", 0.0, random.Random())
         canary.advance(["liar"], step / 520)
+
     canary.advance(["liar", "a", "b", "c"], GATHER_S)
-    restarted = Canary(MISS_COST, msgspec.msgpack.decode(msgspec.msgpack.encode(canary.state), type=CanaryState))
+    restarted = Canary(
+        MISS_COST, msgspec.msgpack.decode(msgspec.msgpack.encode(canary.state), type=CanaryState)
+    )
     for at_s in (0.0, 60.0):
         restarted.advance(["liar"], at_s)
     assert (canary.verdict, restarted.verdict) == (None, None)

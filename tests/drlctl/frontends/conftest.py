@@ -27,18 +27,27 @@ from tests.runtime.node.test_process import serving
 
 @pytest.fixture(scope="package")
 def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The folders of `tomatoes`, which finds red pixels, and of `net`, whose class is the largest of three numbers."""
+    """The folders of `tomatoes`, which finds red pixels, and of `net`, whose class is the largest
+    of three numbers.
+    """
     folder = tmp_path_factory.mktemp("frontends")
     with pytest.MonkeyPatch.context() as patch, contextlib.chdir(folder):
         patch.setenv("DRLCTL_MODELS", str(folder / "models"))
         write_detector(folder)
         (folder / "net.onnx").rename("tomatoes.onnx")
-        return {"tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), ignore_progress).directory), "net": add()}
+        return {
+            "tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), ignore_progress).directory),
+            "net": add(),
+        }
 
 
 def device_config(models: dict[str, Path]) -> NodeConfig:
     topology = Topology(device=TierConfig(filter=FilterConfig(threshold=2.0, max_age_s=600.0)))
-    return replace(node("device", models["tomatoes"]), model_dirs=tuple(map(str, models.values())), topology=topology)
+    return replace(
+        node("device", models["tomatoes"]),
+        model_dirs=tuple(map(str, models.values())),
+        topology=topology,
+    )
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,6 @@
-"""Test of what an offloaded request costs a device, in Python calls, which do not depend on the host's speed."""
+"""Test of what an offloaded request costs a device, in Python calls, which do not depend on the
+host's speed.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +27,14 @@ from tests.drlctl.processes import daemon, run_joined, until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
-HEAD = b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
+HEAD = (
+    b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\n"
+    b"Content-Length: %d\r\n\r\n"
+)
 """The deadline is long, so that no request is hedged.
 
-The device seems thousands of times slower than this host, and expects the same of decoding an image, so a backup may seem to take 30 s.
+The device seems thousands of times slower than this host, and expects the same of decoding an
+image, so a backup may seem to take 30 s.
 """
 MAX_CALLS = 600
 """A loose alarm for accidental work. Judge speed by CPU time, and inline nothing to save calls."""
@@ -43,7 +49,8 @@ def send_requests(connection: socket.socket, count: int) -> set[str]:
     began_at_s = time.monotonic()
     for index in range(count):
         Image.effect_noise((64, 64), 50).convert("RGB").save(file := io.BytesIO(), "jpeg")
-        # One write, as by aiohttp. With two, the count would depend on whether the device wakes up between them.
+        # One write, as by aiohttp. With two, the count would depend on whether the device wakes up
+        # between them.
         connection.sendall(HEAD % len(file.getvalue()) + file.getvalue())
         with http.client.HTTPResponse(connection) as reply:
             reply.begin()
@@ -65,7 +72,10 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On a joined site with default features. The count includes all threads and all periodic work."""
+    """On a joined site with default features.
+
+    The count includes all threads and all periodic work.
+    """
     file = tmp_path / "calls.json"
     monkeypatch.setenv("CALLS", str(file))
     prepare_site(tmp_path / "site")
@@ -73,14 +83,23 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     with (
         daemon(tmp_path / "site") as controller,
         run_joined(controller, "edge", program=(counting_device.__file__,)),
-        run_joined(controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)) as device,
-        socket.create_connection(("127.0.0.1", urlsplit(device.ready["http"]).port), LIMIT_S) as connection,
+        run_joined(
+            controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)
+        ) as device,
+        socket.create_connection(
+            ("127.0.0.1", urlsplit(device.ready["http"]).port), LIMIT_S
+        ) as connection,
     ):
         until(lambda: send_requests(connection, NUM_REQUESTS // 6) == {"edge"}, LIMIT_S)
         take_calls(device.ready["pid"], file)
         assert send_requests(connection, NUM_REQUESTS) == {"edge"}
         calls = take_calls(device.ready["pid"], file)
-    assert any(name.endswith("http_connection.py") for name in calls), "the event loop's calls are counted"
-    by_file = "\n".join(f"{number / NUM_REQUESTS:6.1f} {name}" for name, number in calls.most_common(40))
+
+    assert any(name.endswith("http_connection.py") for name in calls), (
+        "the event loop's calls are counted"
+    )
+    by_file = "\n".join(
+        f"{number / NUM_REQUESTS:6.1f} {name}" for name, number in calls.most_common(40)
+    )
     calls_per_request = calls.total() / NUM_REQUESTS
     assert calls_per_request <= MAX_CALLS, f"{calls_per_request:.0f} calls\n{by_file}"

@@ -88,7 +88,9 @@ def test_an_http_disconnect_cancels_the_request(mute: MuteDevice, padding_bytes:
 def test_a_cancelled_task_cancels_all_its_requests(mute: MuteDevice) -> None:
     async def cancel_batch() -> None:
         async with AsyncClient(mute.node.address) as client:
-            task = asyncio.create_task(client.infer_batch([ROW, ROW], model="net", deadline_s=LIMIT_S))
+            task = asyncio.create_task(
+                client.infer_batch([ROW, ROW], model="net", deadline_s=LIMIT_S)
+            )
             submits = [await asyncio.to_thread(mute.hear) for _ in range(2)]
             task.cancel()
             cancels = {await asyncio.to_thread(mute.hear) for _ in submits}
@@ -121,15 +123,22 @@ def test_no_request_waits_for_a_device_that_has_stopped(mute: MuteDevice) -> Non
 
 
 def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -> None:
-    with contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), Healthy())) as frontend:
+    with contextlib.closing(
+        HttpFrontend(PagesConfig(address="127.0.0.1:0"), Healthy())
+    ) as frontend:
         place = urlsplit(frontend.address).netloc
         assert [ask(place, f"/v2/health/{probe}")[0] for probe in ("live", "ready")] == [200, 503]
-        with serving(device_config(models), frontend=frontend) as node, contextlib.ExitStack() as stack:
+        with (
+            serving(device_config(models), frontend=frontend) as node,
+            contextlib.ExitStack() as stack,
+        ):
             assert ask(place, "/v2/health/ready")[0] == 200
             released = threading.Event()
             stack.callback(released.set)
             node._loop.call_soon_threadsafe(released.wait)
-            probe = stack.enter_context(contextlib.closing(http.client.HTTPConnection(place, timeout=0.3)))
+            probe = stack.enter_context(
+                contextlib.closing(http.client.HTTPConnection(place, timeout=0.3))
+            )
             probe.request("GET", "/livez")
             with pytest.raises(TimeoutError):
                 probe.getresponse()
@@ -137,7 +146,10 @@ def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -
 
 @pytest.mark.parametrize(
     ("step", "path", "body"),
-    [("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES), ("prepare_request", IMAGES, as_png(tomato()))],
+    [
+        ("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES),
+        ("prepare_request", IMAGES, as_png(tomato())),
+    ],
     ids=["large JSON", "PNG"],
 )
 def test_only_quick_inputs_are_converted_in_the_loop(
@@ -159,32 +171,55 @@ def test_only_quick_inputs_are_converted_in_the_loop(
 def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Path]) -> None:
     with serving_http(device_config(models)) as (place, node), Client(node.address) as client:
         too_short = {"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2]}]}
-        requests = [(NUMBERS, too_short), ("/v2/models/gone/infer", GOOD), (f"{NUMBERS}?deadline_s=1e-9", GOOD), ("/v2/models/gone", None)]
+        requests = [
+            (NUMBERS, too_short),
+            ("/v2/models/gone/infer", GOOD),
+            (f"{NUMBERS}?deadline_s=1e-9", GOOD),
+            ("/v2/models/gone", None),
+        ]
         assert all(ask(place, *request)[0] >= 400 for request in requests)
         with pytest.raises(InvalidInput):
             client.infer(ROW[:, :2], model="net")
+
         with pytest.raises(InvalidInput):
             client.infer(ROW, model="gone")
-        until(lambda: "failed 5 of its last 5 requests: the inputs" in node.machine.node.condition.faults.get("requests", ""))
+        until(
+            lambda: (
+                "failed 5 of its last 5 requests: the inputs"
+                in node.machine.node.condition.faults.get("requests", "")
+            )
+        )
 
 
 @pytest.mark.parametrize(
-    ("path", "datatype", "is_in_loop"), [(IMAGES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)]
+    ("path", "datatype", "is_in_loop"),
+    [(IMAGES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)],
 )
 def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
-    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, path: str, datatype: bytes, is_in_loop: bool
+    models: dict[str, Path],
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    datatype: bytes,
+    is_in_loop: bool,
 ) -> None:
     def name_thread(*_: object) -> None:
         raise InvalidInput(threading.current_thread().name)
 
     monkeypatch.setattr(api, "read_request", name_thread)
     text = b'{"inputs": [{"datatype": "%b"}]}' % datatype
-    with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as connection:
-        connection.request("POST", path, text + bytes(api.QUICK_JSON_BYTES), {api.JSON_LENGTH: str(len(text))})
+    with (
+        serving_http(device_config(models)) as (place, _),
+        contextlib.closing(http.client.HTTPConnection(place)) as connection,
+    ):
+        connection.request(
+            "POST", path, text + bytes(api.QUICK_JSON_BYTES), {api.JSON_LENGTH: str(len(text))}
+        )
         assert json.load(connection.getresponse())["error"] == ("node" if is_in_loop else "json_0")
 
 
-def test_overload_is_refused_and_counted_before_connections_run_out(mute: MuteDevice, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overload_is_refused_and_counted_before_connections_run_out(
+    mute: MuteDevice, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(api, "MAX_UNANSWERED", 1)
     for _ in range(2):
         with post(mute.place, NUMBERS):
@@ -195,10 +230,15 @@ def test_overload_is_refused_and_counted_before_connections_run_out(mute: MuteDe
     assert mute.node.machine.node.counters["slo_missed"] == 2
 
 
-def test_a_stalled_upload_gives_up_its_memory(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_upload_gives_up_its_memory(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(api, "MAX_HELD_BYTES", 1000)
     monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
-    with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as stalled:
+    with (
+        serving_http(device_config(models)) as (place, _),
+        contextlib.closing(http.client.HTTPConnection(place)) as stalled,
+    ):
         stalled.request("POST", NUMBERS, bytes(999), {"Content-Length": "1000"})
         until(lambda: ask(place, NUMBERS, GOOD)[0] == 503)
         monkeypatch.setattr(api, "STALLED_S", 0.0)
@@ -206,27 +246,41 @@ def test_a_stalled_upload_gives_up_its_memory(models: dict[str, Path], monkeypat
         assert stalled.getresponse().status == 408
 
 
-def test_a_small_machine_refuses_a_large_body(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_machine_refuses_a_large_body(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(api, "read_free_memory_bytes", lambda: 4e6)
-    with serving_http(device_config(models)) as (place, _), post(place, NUMBERS, 1_000_000) as connection:
+    with (
+        serving_http(device_config(models)) as (place, _),
+        post(place, NUMBERS, 1_000_000) as connection,
+    ):
         assert connection.getresponse().status == 503
 
 
 @pytest.mark.parametrize("model", ["gone", "net", "tomatoes"])
-def test_health_counts_the_frames_that_frigates_frontend_refuses(mute: MuteDevice, model: str) -> None:
+def test_health_counts_the_frames_that_frigates_frontend_refuses(
+    mute: MuteDevice, model: str
+) -> None:
     with Client(mute.node.address) as client:
         with pytest.raises(InvalidInput):
-            Detector(FrigateConfig(listen="ipc://unused"), client).detect(model, Header(shape=(1,), dtype="uint8"), b"a", 0.0)
+            Detector(FrigateConfig(listen="ipc://unused"), client).detect(
+                model, Header(shape=(1,), dtype="uint8"), b"a", 0.0
+            )
         assert mute.hear().model == ""
 
 
-def test_drawings_are_decoded_one_at_a_time(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drawings_are_decoded_one_at_a_time(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     def name_thread(*_: object) -> None:
         raise InvalidInput(threading.current_thread().name)
 
     monkeypatch.setattr("drlctl.client.request_inputs.load_drawing", name_thread)
     with serving_http(device_config(models)) as (place, node):
-        monkeypatch.setattr("drlctl.client.request_inputs.DRAWINGS", node.machine.node.models.find("tomatoes").manifest.dataset)
+        monkeypatch.setattr(
+            "drlctl.client.request_inputs.DRAWINGS",
+            node.machine.node.models.find("tomatoes").manifest.dataset,
+        )
         assert ask(place, IMAGES, as_png(tomato()))[1] == {"error": "json_0"}
 
 
@@ -244,8 +298,18 @@ def test_the_worker_reads_a_webp_file_before_the_device_does(
     models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, as_tensor: bool
 ) -> None:
     Image.fromarray(tomato()).save(file := io.BytesIO(), "WEBP")
-    monkeypatch.setattr("drlctl.client.request_inputs.read_header", reader := Mock(wraps=read_header))
+    monkeypatch.setattr(
+        "drlctl.client.request_inputs.read_header", reader := Mock(wraps=read_header)
+    )
     with serving_http(device_config(models)) as (place, _):
         for content, expected in ((file.getvalue()[:20], (400, 0)), (file.getvalue(), (200, 1))):
-            tensor = {"name": "x", "datatype": "UINT8", "shape": [len(content)], "data": list(content)}
-            assert (ask(place, IMAGES, {"inputs": [tensor]} if as_tensor else content)[0], reader.call_count) == expected
+            tensor = {
+                "name": "x",
+                "datatype": "UINT8",
+                "shape": [len(content)],
+                "data": list(content),
+            }
+            assert (
+                ask(place, IMAGES, {"inputs": [tensor]} if as_tensor else content)[0],
+                reader.call_count,
+            ) == expected

@@ -38,25 +38,39 @@ ENCODER = """(int64[N,T] input_ids, int64[N,T] attention_mask, int64[N,T] token_
 
 
 def make_tokenizer() -> Tokenizer:
-    tokenizer = Tokenizer(models.WordLevel({word: index for index, word in enumerate(WORDS)}, "[UNK]"))
+    tokenizer = Tokenizer(
+        models.WordLevel({word: index for index, word in enumerate(WORDS)}, "[UNK]")
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer.post_processor = processors.BertProcessing(("[SEP]", 3), ("[CLS]", 2))
     return tokenizer
 
 
 @given(
-    strategies.lists(strategies.lists(strategies.sampled_from(WORDS[4:])).map(" ".join), min_size=1, max_size=2),
+    strategies.lists(
+        strategies.lists(strategies.sampled_from(WORDS[4:])).map(" ".join), min_size=1, max_size=2
+    ),
     strategies.integers(5, 12),
     strategies.sampled_from(["left", "right"]),
 )
-def test_texts_are_truncated_as_by_the_tokenizer(texts: list[str], max_tokens: int, side: Any) -> None:
+def test_texts_are_truncated_as_by_the_tokenizer(
+    texts: list[str], max_tokens: int, side: Any
+) -> None:
     original = make_tokenizer()
-    spec = TextInput(tokenizer=zlib.compress(original.to_str().encode()), max_tokens=max_tokens, truncation_side=side)
+    spec = TextInput(
+        tokenizer=zlib.compress(original.to_str().encode()),
+        max_tokens=max_tokens,
+        truncation_side=side,
+    )
     original.enable_truncation(max_tokens, direction=side)
     expected = original.encode(*texts)
 
     found = tokenize(spec, texts, INPUTS)
-    assert [each[0].tolist() for each in found.tensors] == [expected.ids, expected.attention_mask, expected.type_ids]
+    assert [each[0].tolist() for each in found.tensors] == [
+        expected.ids,
+        expected.attention_mask,
+        expected.type_ids,
+    ]
     assert found.is_truncated == bool(expected.overflowing)
 
 
@@ -72,11 +86,23 @@ def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     folder = tmp_path_factory.mktemp("text")
     declare(folder, {"pooling_mode": "mean"})
     make_tokenizer().save(str(folder / "tokenizer.json"))
-    (folder / "sentence_bert_config.json").write_text('{"max_seq_length": 8, "do_lower_case": true}')
+    (folder / "sentence_bert_config.json").write_text(
+        '{"max_seq_length": 8, "do_lower_case": true}'
+    )
     (folder / "samples.txt").write_text("red green\n\ngreen\tred red\n")
-    file = write(folder, ENCODER, words=np.float32([[index, 0] for index in range(6)]), segments=np.float32([[0, 0], [0, 1]]))
-    built = build_spec(add_spec(str(file), ModelOptions(unlabelled=str(folder / "samples.txt"))), folder)
-    with serving_http(NodeConfig(name="device", tier="device", model_dirs=(str(built),))) as (place, _):
+    file = write(
+        folder,
+        ENCODER,
+        words=np.float32([[index, 0] for index in range(6)]),
+        segments=np.float32([[0, 0], [0, 1]]),
+    )
+    built = build_spec(
+        add_spec(str(file), ModelOptions(unlabelled=str(folder / "samples.txt"))), folder
+    )
+    with serving_http(NodeConfig(name="device", tier="device", model_dirs=(str(built),))) as (
+        place,
+        _,
+    ):
         yield place
 
 
@@ -94,14 +120,25 @@ def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(frontend: st
     text = {"name": "text", "shape": [1], "datatype": "BYTES", "data": ["red"]}
     assert embed({"inputs": [text], "outputs": [{"name": "sentence_embedding"}]}) == ([3, 0], None)
     # The tokenizer's own truncation would need gigabytes for this pair.
-    assert embed({"text": "red " * 10_000, "text_pair": "red " * 10_000})[1] == ["the text was truncated to 8 tokens"]
+    assert embed({"text": "red " * 10_000, "text_pair": "red " * 10_000})[1] == [
+        "the text was truncated to 8 tokens"
+    ]
 
-    for broken in (b"\xff\xd8\xff", b"a" * 100_001, b"{", {"text": ["red"]}, {"text": "red", "pair": "red"}, b'{"text": "\\ud800"}'):
+    for broken in (
+        b"\xff\xd8\xff",
+        b"a" * 100_001,
+        b"{",
+        {"text": ["red"]},
+        {"text": "red", "pair": "red"},
+        b'{"text": "\\ud800"}',
+    ):
         assert ask(frontend, "/v2/models/net/infer", broken)[0] == 400
 
 
 @pytest.mark.live
-def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(frontend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(
+    frontend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text_input._load_tokenizer.cache_clear()
     for module in (text_input, limits):
         monkeypatch.setattr(module, "read_free_memory_bytes", lambda: 0)
@@ -119,9 +156,16 @@ def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(frontend
 
 
 @pytest.mark.long
-def test_a_reranker_of_the_hub_matches_its_pipeline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reranker_of_the_hub_matches_its_pipeline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     transformers = pytest.importorskip("transformers", reason="needs the extra `hub`")
-    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    sizes = {
+        "hidden_size": 8,
+        "intermediate_size": 8,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 1,
+    }
     config = transformers.BertConfig(vocab_size=8, num_labels=1, initializer_range=1.0, **sizes)
     transformers.set_seed(0)
     transformers.BertForSequenceClassification(config).save_pretrained(tmp_path)
@@ -131,10 +175,18 @@ def test_a_reranker_of_the_hub_matches_its_pipeline(tmp_path: Path, monkeypatch:
 
     engine = Engine(build_spec(add_spec("hf://me/net", ModelOptions()), tmp_path))
     pipeline = transformers.pipeline("text-classification", str(tmp_path), function_to_apply="none")
-    for pair in ({"text": "Red?", "text_pair": "green red"}, {"text": "green", "text_pair": "red green " * 50}):
-        (score,) = engine.run("fp32", *engine.manifest.whole_segment, to_input(pair, engine.manifest).tensors)
+    for pair in (
+        {"text": "Red?", "text_pair": "green red"},
+        {"text": "green", "text_pair": "red green " * 50},
+    ):
+        (score,) = engine.run(
+            "fp32", *engine.manifest.whole_segment, to_input(pair, engine.manifest).tensors
+        )
         assert score.item() == pytest.approx(pipeline(pair, truncation=True)["score"], abs=1e-3)
 
     ones = np.ones((2, 5), np.int64)
     with pytest.raises(InvalidDataset, match="lack token_type_ids"):
-        add_spec("hf://me/net", ModelOptions(unlabelled=arrays(tmp_path, input_ids=ones, attention_mask=ones)))
+        add_spec(
+            "hf://me/net",
+            ModelOptions(unlabelled=arrays(tmp_path, input_ids=ones, attention_mask=ones)),
+        )

@@ -1,4 +1,6 @@
-"""Tests that compare the frames of recordings with those of the program ffmpeg, from files and from web servers."""
+"""Tests that compare the frames of recordings with those of the program ffmpeg, from files and from
+web servers.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,10 @@ from drlctl.runtime.media import video
 from drlctl.runtime.media.video import follow_frames, is_video
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="needs ffmpeg on the PATH")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="needs ffmpeg on the PATH"),
+]
 
 FFMPEG = ("ffmpeg", "-loglevel", "fatal")
 NUM_FRAMES = 30
@@ -52,7 +57,12 @@ def assert_like_ffmpeg(source: str, file: str, compared: slice = slice(None)) ->
     assert is_video(source)
     frames = list(itertools.islice(follow_frames(source), 2 * NUM_FRAMES))
     ours = np.array([frame.pixels for frame in frames], int)
-    shown = np.frombuffer(run_ffmpeg(f"-i {file} -vsync passthrough -vf scale=iw*sar:ih -pix_fmt rgb24 -f rawvideo -"), np.uint8)
+    shown = np.frombuffer(
+        run_ffmpeg(
+            f"-i {file} -vsync passthrough -vf scale=iw*sar:ih -pix_fmt rgb24 -f rawvideo -"
+        ),
+        np.uint8,
+    )
     assert [frame.number for frame in frames] == list(range(len(frames)))
     assert np.abs(ours - shown.reshape(ours.shape))[compared].mean(axis=(1, 2, 3)).max() < 2
 
@@ -75,7 +85,10 @@ class Chunks(Files):
 
     def do_GET(self) -> None:
         content = Path(self.path[1:]).read_bytes()
-        self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(content), content))
+        self.wfile.write(
+            b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n0\r\n\r\n"
+            % (len(content), content)
+        )
 
 
 class Halves(Files):
@@ -91,7 +104,10 @@ class Camera(Files):
 
     def do_GET(self) -> None:
         self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
-        line = f"-re -f lavfi -i testsrc2=160x96:25 -g 5 -tune zerolatency {FRAGMENTS} -flush_packets 1 -f {self.path[1:]} -"
+        line = (
+            f"-re -f lavfi -i testsrc2=160x96:25 -g 5 -tune zerolatency {FRAGMENTS} -flush_packets"
+            f" 1 -f {self.path[1:]} -"
+        )
         subprocess.run([*FFMPEG, *line.split()], stdout=self.connection.fileno(), check=False)
 
 
@@ -135,7 +151,9 @@ def test_a_cut_between_key_frames_hides_the_frames_before_it() -> None:
 
 def test_the_default_track_is_shown() -> None:
     small, large = record("-s 32x32 small.mkv"), record("large.mkv")
-    run_ffmpeg(f"-i {small} -i {large} -map 0 -map 1 -c copy -disposition:0 0 -disposition:1 default a.mkv")
+    run_ffmpeg(
+        f"-i {small} -i {large} -map 0 -map 1 -c copy -disposition:0 0 -disposition:1 default a.mkv"
+    )
     assert_like_ffmpeg("a.mkv", "a.mkv")
 
 
@@ -150,9 +168,17 @@ def test_a_damaged_packet_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("handler", "line"),
-    [(Files, "a.mp4"), (Files, "a.mkv"), (Files, "a.ts"), (Files, "-hls_time 0.4 a.m3u8"), (Chunks, f"{FRAGMENTS} a.mp4")],
+    [
+        (Files, "a.mp4"),
+        (Files, "a.mkv"),
+        (Files, "a.ts"),
+        (Files, "-hls_time 0.4 a.m3u8"),
+        (Chunks, f"{FRAGMENTS} a.mp4"),
+    ],
 )
-def test_a_recording_on_a_server_is_read_once(handler: type[Files], line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recording_on_a_server_is_read_once(
+    handler: type[Files], line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(video, "TRIAL_S", 30.0)
     file = record(f"{LARGE} {line}")
     with serve(handler) as address:

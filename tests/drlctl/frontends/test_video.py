@@ -34,8 +34,13 @@ from tests.runtime.protocol_helpers import tiny_manifest
 av = pytest.importorskip("av", reason="needs the extra `video`")
 
 
-def write_video(path: Path, frames: Sequence[np.ndarray], frames_per_s: Fraction = Fraction(10), transfer: int = 2) -> Path:
-    """Without loss.  `transfer`: the characteristics of ITU-T H.273; 2 is unspecified."""
+def write_video(
+    path: Path,
+    frames: Sequence[np.ndarray],
+    frames_per_s: Fraction = Fraction(10),
+    transfer: int = 2,
+) -> Path:
+    """Without loss. `transfer`: the characteristics of ITU-T H.273; 2 is unspecified."""
     is_mov = path.suffix == ".mov"
     with av.open(str(path), "w") as container:
         track = container.add_stream("png" if is_mov else "ffv1", rate=frames_per_s)
@@ -66,7 +71,9 @@ def camera(*contents: bytes) -> Iterator[str]:
 
 
 @pytest.mark.timed
-def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(device: str, tmp_path: Path, run_here: RunHere) -> None:
+def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(
+    device: str, tmp_path: Path, run_here: RunHere
+) -> None:
     lefts = [4, 4, 4, 30, 30, 44]
     write_video(tmp_path / "door.mkv", [tomato(left) for left in lefts])
     command = ("infer", "door.mkv", "--address", device, "--deadline", str(LIMIT_S))
@@ -77,14 +84,24 @@ def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(device: str, 
     ]
     assert [line["computed_on"] for line in lines] == ["device", "", "", "device", "", "device"]
     assert (done.returncode, "6 frames: 3 computed, 3 reused" in done.stderr) == (0, True)
-    assert "2 frames: 2 computed" in run_here(*command, "--fresh", "--count", "2", cwd=tmp_path).stderr
-    late = run_here("infer", "door.mkv", "--address", device, "--decision", "fp32 x0 d0-e0", cwd=tmp_path)
-    assert (late.returncode, [json.loads(line)["status"] for line in late.stdout.splitlines()]) == (1, ["peer_lost"] * 6)
+    assert (
+        "2 frames: 2 computed" in run_here(*command, "--fresh", "--count", "2", cwd=tmp_path).stderr
+    )
+    late = run_here(
+        "infer", "door.mkv", "--address", device, "--decision", "fp32 x0 d0-e0", cwd=tmp_path
+    )
+    assert (late.returncode, [json.loads(line)["status"] for line in late.stdout.splitlines()]) == (
+        1,
+        ["peer_lost"] * 6,
+    )
 
 
 @pytest.mark.timed
 def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) -> None:
-    """The frames are 250 s apart, and the device repeats a response for 600 s.  The second file has the same client and stream."""
+    """The frames are 250 s apart, and the device repeats a response for 600 s.
+
+    The second file has the same client and stream.
+    """
     path = write_video(tmp_path / "night.mkv", [tomato()] * 5, Fraction(1, 250))
     with Client(device) as client:
         for _ in range(2):
@@ -93,7 +110,9 @@ def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("transfer", "is_hdr"), [(1, False), (16, True), (18, True)])
-def test_an_hdr_video_gets_a_warning(tmp_path: Path, transfer: int, is_hdr: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_hdr_video_gets_a_warning(
+    tmp_path: Path, transfer: int, is_hdr: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     list(read_frames(str(write_video(tmp_path / "phone.mkv", [tomato()], transfer=transfer))))
     assert ("is HDR" in caplog.text) == is_hdr
 
@@ -102,7 +121,9 @@ def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
     manifest = replace(tiny_manifest(), classes=(), prediction_type="tensors")
     about = {"prediction_type": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
     response = SimpleNamespace(**about, tensors={"depth": np.float32([[1, 2]])})
-    assert report_findings(response, manifest)["outputs"] == [{"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}]
+    assert report_findings(response, manifest)["outputs"] == [
+        {"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}
+    ]
     assert "outputs" not in report_findings(response, tiny_manifest())
 
 
@@ -115,30 +136,42 @@ TURNS = {
     (0, 1, 1, 0): Image.Transpose.TRANSPOSE,
     (0, -1, -1, 0): Image.Transpose.TRANSVERSE,
 }
-"""a, b, c and d of a track's matrix -> how players show it.  The first is that of a phone that is held upright."""
+"""a, b, c and d of a track's matrix -> how players show it.
+
+The first is that of a phone that is held upright.
+"""
 
 
 @pytest.mark.parametrize("matrix", TURNS, ids=str)
-def test_frames_are_turned_and_mirrored_as_the_file_says(matrix: tuple[int, ...], tmp_path: Path) -> None:
+def test_frames_are_turned_and_mirrored_as_the_file_says(
+    matrix: tuple[int, ...], tmp_path: Path
+) -> None:
     pixels = np.random.default_rng(0).integers(0, 256, (16, 32, 3), np.uint8)
     content = bytearray(write_video(tmp_path / "phone.mov", [pixels] * 2).read_bytes())
     a, b, c, d = (entry << 16 for entry in matrix)
     struct.pack_into(">5i", content, content.rindex(b"tkhd") + 44, a, b, 0, c, d)
     (tmp_path / "phone.mov").write_bytes(content)
     shown = np.asarray(Image.fromarray(pixels).transpose(TURNS[matrix]))
-    np.testing.assert_array_equal([frame.pixels for frame in read_frames(str(tmp_path / "phone.mov"))], [shown] * 2)
+    np.testing.assert_array_equal(
+        [frame.pixels for frame in read_frames(str(tmp_path / "phone.mov"))], [shown] * 2
+    )
 
 
 @pytest.mark.slow
-def test_a_live_source_drops_old_frames_and_is_opened_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_live_source_drops_old_frames_and_is_opened_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The caller is busy with one of the first connection's frames until the second has ended."""
-    contents = [write_video(tmp_path / f"{left}.mkv", [tomato(left)] * 20).read_bytes() for left in (4, 30)]
+    contents = [
+        write_video(tmp_path / f"{left}.mkv", [tomato(left)] * 20).read_bytes() for left in (4, 30)
+    ]
     losses = threading.Semaphore(0)
     monkeypatch.setattr(video, "log_state", lambda text, *_: "lost" in text and losses.release())
     with camera(*contents) as address, contextlib.closing(follow_frames(address)) as frames:
         assert next(frames).number < 20
         assert [losses.acquire(timeout=LIMIT_S) for _ in contents] == [True, True]
         newest = next(frames)
+
     assert newest.number == 39
     np.testing.assert_array_equal(newest.pixels, tomato(30))
 
@@ -148,7 +181,12 @@ def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path:
         address = f"rtsp://admin:s3c@ret@127.0.0.1:{closed.getsockname()[1]}/door?token=s3c"
     with pytest.raises(InvalidDataset, match=r"cannot read rtsp://127\.0\.0\.1:\d+: ") as refused:
         next(follow_frames(address))
-    others = ("http://a/b?user=me@x.org&pwd=s3c", "rtsp://a/user=me&password=s3c", "RTMPS://me:s3c/ret@a/b")
+
+    others = (
+        "http://a/b?user=me@x.org&pwd=s3c",
+        "rtsp://a/user=me&password=s3c",
+        "RTMPS://me:s3c/ret@a/b",
+    )
     assert "s3c" not in str(refused.value) + "".join(map(hide_password, (address, *others)))
     assert hide_password("rtsp://admin:1234#x@camera/live") == "rtsp://..."
     write_video(tmp_path / "private.mkv", [tomato()])
@@ -167,9 +205,15 @@ def test_the_video_study_takes_a_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.timed
-def test_late_frames_are_delivered_and_counted(models: dict[str, Path], run_here: RunHere, tmp_path: Path) -> None:
+def test_late_frames_are_delivered_and_counted(
+    models: dict[str, Path], run_here: RunHere, tmp_path: Path
+) -> None:
     file = write_video(tmp_path / "late.mkv", [tomato()] * 2)
-    with serving(replace(device_config(models), limits=RequestLimits(deadline_s=1e-6, timeout_s=LIMIT_S))) as node:
+    with serving(
+        replace(device_config(models), limits=RequestLimits(deadline_s=1e-6, timeout_s=LIMIT_S))
+    ) as node:
         done = run_here("infer", str(file), "--address", node.address, cwd=tmp_path)
-    assert [(line["status"], len(line["objects"])) for line in map(json.loads, done.stdout.splitlines())] == [("late", 1)] * 2
+    assert [
+        (line["status"], len(line["objects"])) for line in map(json.loads, done.stdout.splitlines())
+    ] == [("late", 1)] * 2
     assert (done.returncode, "0 failed; 2 late" in done.stderr) == (0, True)

@@ -16,10 +16,20 @@ import pytest
 
 from drlctl.http_server.connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
 from drlctl.http_server.server import HttpServer
-from tests.drlctl.monitoring.test_http_status import certificate, connect, from_file, make_request, read_all  # noqa: F401  # a fixture
+
+# A fixture.
+from tests.drlctl.monitoring.test_http_status import (
+    certificate,
+    connect,
+    from_file,
+    make_request,
+    read_all,
+)  # noqa: F401
 
 
-def test_it_stops_without_an_error_while_a_page_follows_a_stream(caplog: pytest.LogCaptureFixture) -> None:
+def test_it_stops_without_an_error_while_a_page_follows_a_stream(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def endless() -> AsyncIterator[bytes]:
         yield b"first\n"
         await asyncio.Event().wait()
@@ -46,8 +56,13 @@ async def echo(request: HttpRequest) -> HttpResponse:
 def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:  # noqa: F811
     used = certificate if has_tls else None
     body = random.randbytes(3_000_000)
-    with contextlib.closing(HttpServer("127.0.0.1:0", echo, from_file(used))) as server, connect(server, used) as connection:
-        connection.sendall(make_request("/", f"Content-Length: {len(body)}", "Connection: close") + body)
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", echo, from_file(used))) as server,
+        connect(server, used) as connection,
+    ):
+        connection.sendall(
+            make_request("/", f"Content-Length: {len(body)}", "Connection: close") + body
+        )
         assert read_all(connection).endswith(b"\r\n\r\n/" + body)
 
 
@@ -60,7 +75,10 @@ def test_a_request_is_dated_by_its_arrival_and_not_by_its_reading() -> None:
         requests.append(request)
         return HttpResponse(b"%f" % request.connection.measure_lag_s(request))
 
-    with contextlib.closing(HttpServer("127.0.0.1:0", note)) as server, connect(server) as connection:
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", note)) as server,
+        connect(server) as connection,
+    ):
         with server.lend_loop():
             sent_at_s = time.perf_counter()
             connection.sendall(make_request("/", "Connection: close"))
@@ -89,30 +107,46 @@ EXCHANGES = {
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_requests_on_one_connection_stay_apart(name: str) -> None:
     sent, expected = EXCHANGES[name]
-    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server,
+        connect(server) as connection,
+    ):
         connection.sendall(sent)
         responses = read_all(connection).split(b"HTTP/1.1 ")[1:]
-    assert [(int(response[:3]), response.partition(b"\r\n\r\n")[2]) for response in responses] == expected
+    assert [
+        (int(response[:3]), response.partition(b"\r\n\r\n")[2]) for response in responses
+    ] == expected
 
 
 def test_a_body_that_looks_like_headers_stays_whole() -> None:
     body = b"a\r\nUpgrade: b\r\n\r\n"
-    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
-        connection.sendall(make_request("/first") + make_request("/", f"Content-Length: {len(body)}"))
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server,
+        connect(server) as connection,
+    ):
+        connection.sendall(
+            make_request("/first") + make_request("/", f"Content-Length: {len(body)}")
+        )
         connection.recv(1)
         connection.sendall(body + LAST)
         assert body in read_all(connection)
 
 
 def test_a_refusal_reaches_a_client_that_sends_its_whole_body_first() -> None:
-    with contextlib.closing(HttpServer("127.0.0.1:0", lambda _: HttpResponse(b"", 401))) as server, connect(server) as connection:
-        connection.sendall(make_request("/", "Content-Length: 20000000", "Connection: close") + bytes(20_000_000))
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", lambda _: HttpResponse(b"", 401))) as server,
+        connect(server) as connection,
+    ):
+        connection.sendall(
+            make_request("/", "Content-Length: 20000000", "Connection: close") + bytes(20_000_000)
+        )
         assert read_all(connection).startswith(b"HTTP/1.1 401")
 
 
 INVALID = {
     "two lengths": make_request("/", "Content-Length: 5", "Content-Length: 6") + b"0\r\n\r\n",
-    "a length and chunks": make_request("/", "Content-Length: 5", "Transfer-Encoding: chunked") + b"0\r\n\r\n",
+    "a length and chunks": make_request("/", "Content-Length: 5", "Transfer-Encoding: chunked")
+    + b"0\r\n\r\n",
     "a hidden length": make_request("/", f"Upgrade: a\nContent-Length: {len(LAST)}"),
     "a tunnel": UPGRADE.replace(b"GET", b"CONNECT"),
     "long headers": make_request("/", "X: " + "a" * MAX_HEADER_BYTES),
@@ -122,14 +156,20 @@ INVALID = {
 
 @pytest.mark.parametrize("name", INVALID)
 def test_an_invalid_request_is_refused(name: str) -> None:
-    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server,
+        connect(server) as connection,
+    ):
         connection.sendall(INVALID[name] + LAST)
         assert read_all(connection).startswith(b"HTTP/1.1 400")
 
 
 @pytest.mark.slow
 def test_a_body_that_nobody_reads_is_not_buffered() -> None:
-    with contextlib.closing(HttpServer("127.0.0.1:0", lambda _: asyncio.Future())) as server, connect(server) as connection:
+    with (
+        contextlib.closing(HttpServer("127.0.0.1:0", lambda _: asyncio.Future())) as server,
+        connect(server) as connection,
+    ):
         connection.settimeout(0.5)
         with pytest.raises(TimeoutError):
             connection.sendall(make_request("/", "Content-Length: 30000000") + bytes(30_000_000))

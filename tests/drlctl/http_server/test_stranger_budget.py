@@ -17,7 +17,15 @@ from drlctl.http_server.connection import OVERHEAD_S, HttpConnection
 from drlctl.http_server.stranger_budget import BURST_S, StrangerBudget
 from drlctl.monitoring.http_status import HttpStatus
 from tests.drlctl.http_server.test_server import echo
-from tests.drlctl.monitoring.test_http_status import TOKEN, Healthy, certificate, connect, from_file, make_request, read_all  # noqa: F401
+from tests.drlctl.monitoring.test_http_status import (
+    TOKEN,
+    Healthy,
+    certificate,
+    connect,
+    from_file,
+    make_request,
+    read_all,
+)  # noqa: F401
 from tests.runtime.live_helpers import wait_until
 
 AUTHORIZATION = f"Authorization: Bearer {TOKEN}"
@@ -111,7 +119,10 @@ def test_a_body_that_has_waited_for_the_budget_arrives_whole(
     monkeypatch.setattr(stranger_budget, "BURST_S", OVERHEAD_S)
     body = 1000 * bytes(range(256))
     head = make_request("/v2", AUTHORIZATION, f"Content-Length: {len(body)}", "Connection: close")
-    with closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, api=echo)) as pages, connect(pages) as client:
+    with (
+        closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, api=echo)) as pages,
+        connect(pages) as client,
+    ):
         client.sendall(head + body)
         assert read_all(client).endswith(body)
 

@@ -39,38 +39,71 @@ from tests.drlctl.controller.test_rollouts import hear, number_of, started, vers
         ("edge", {"failed_internal": 3}, None, ["requests"]),
     ],
 )
-def test_outcomes_are_judged(tier: Tier, counts: dict[str, int], in_time: float | None, kinds: list[str]) -> None:
+def test_outcomes_are_judged(
+    tier: Tier, counts: dict[str, int], in_time: float | None, kinds: list[str]
+) -> None:
     assert list(RecentFaults(tier).find(Counter(counts), in_time, 0.0)) == kinds
 
 
-@pytest.mark.parametrize(("num_waited", "remedy"), [(20, "add a server"), (21, "own CPU is saturated")])
-def test_a_device_without_spare_cpu_is_not_told_to_add_a_server(num_waited: int, remedy: str) -> None:
+@pytest.mark.parametrize(
+    ("num_waited", "remedy"), [(20, "add a server"), (21, "own CPU is saturated")]
+)
+def test_a_device_without_spare_cpu_is_not_told_to_add_a_server(
+    num_waited: int, remedy: str
+) -> None:
     counters = Counter(results=50, failed_overload=50, waited_for_cpu=num_waited)
     assert remedy in RecentFaults("device").find(counters, None, 0.0)["requests"]
 
 
 def test_only_a_goal_that_is_not_met_is_a_problem() -> None:
-    goals = (GoalView("in_time", "violated", 0.99, 0.9, 9.0), GoalView("traffic_bytes", "met", 2e9, 1e9))
+    goals = (
+        GoalView("in_time", "violated", 0.99, 0.9, 9.0),
+        GoalView("traffic_bytes", "met", 2e9, 1e9),
+    )
     (problem,) = judge_node("pi", replace(EMPTY, goals=goals))
-    assert problem.text.startswith("SLO violated on pi: 90.00% of requests were on time (target 99%)")
+    assert problem.text.startswith(
+        "SLO violated on pi: 90.00% of requests were on time (target 99%)"
+    )
 
 
 @pytest.mark.parametrize(("num_results", "ends_at_s"), [(20, 60.0), (19, LONGEST_S)])
-def test_failures_count_until_enough_requests_have_followed(num_results: int, ends_at_s: float) -> None:
+def test_failures_count_until_enough_requests_have_followed(
+    num_results: int, ends_at_s: float
+) -> None:
     faults = RecentFaults("device")
     faults.find(Counter(failed_deadline=3), None, 0.0)
     later = Counter(failed_deadline=3, results=num_results)
-    assert [bool(faults.find(later, None, at_s)) for at_s in (1.0, ends_at_s - 1, ends_at_s)] == [True, True, False]
+    assert [bool(faults.find(later, None, at_s)) for at_s in (1.0, ends_at_s - 1, ends_at_s)] == [
+        True,
+        True,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(
-    ("reports", "kinds"), [("a1 b1 c1", []), ("a1 b1 c1 d1", ["restarts"]), ("a1 b2 c3 d4", []), ("a1 b1 a1", []), ("a1 b1 b1 a1", ["key"])]
+    ("reports", "kinds"),
+    [
+        ("a1 b1 c1", []),
+        ("a1 b1 c1 d1", ["restarts"]),
+        ("a1 b2 c3 d4", []),
+        ("a1 b1 a1", []),
+        ("a1 b1 b1 a1", ["key"]),
+    ],
 )
 def test_restarts_and_copies_are_told_apart(reports: str, kinds: list[str]) -> None:
     """Every 3 s, the process with this letter reports the release with this number."""
     starts = Starts()
     for index, (instance, number) in enumerate(reports.split()):
-        starts.hear(NodeReport(name="a", tier="edge", release=ReleaseView(present=int(number)), condition=Condition(instance)), 3 * index)
+        starts.hear(
+            NodeReport(
+                name="a",
+                tier="edge",
+                release=ReleaseView(present=int(number)),
+                condition=Condition(instance),
+            ),
+            3 * index,
+        )
+
     assert [problem.kind for problem in starts.find_problems("a", 10.0)] == kinds
     assert not list(starts.find_problems("a", 10 + RESTARTS_S))
 
@@ -79,10 +112,19 @@ def test_status_page_and_metrics_have_the_same_problems() -> None:
     supervisor = started(present := version("a"))
     now_s = time.monotonic()
     hear(supervisor, now_s, edge=present, edge2=present)
-    report = replace(EMPTY, release=ReleaseView(present=number_of(present)), routes=(RouteReport(edge="edge", state=IN_USE),))
-    supervisor.read(Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s)
+    report = replace(
+        EMPTY,
+        release=ReleaseView(present=number_of(present)),
+        routes=(RouteReport(edge="edge", state=IN_USE),),
+    )
+    supervisor.read(
+        Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s
+    )
     texts = build_status({"controller": add_devices(OWN, supervisor, now_s)}).problems
-    assert [text.partition(";")[0] for text in texts] == ["d fails", "edge2 is unreachable from devices"]
+    assert [text.partition(";")[0] for text in texts] == [
+        "d fails",
+        "edge2 is unreachable from devices",
+    ]
     assert tuple(problem.text for problem in take_snapshot(supervisor).problems) == texts
     metrics = Metrics(lambda: True)
     metrics.set_problems(supervisor.find_problems(now_s))
@@ -118,20 +160,31 @@ def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, goes_back
     view = ReleaseView(present=number_of(old), error=KILLS.format(number_of(new)))
     for name in killed.split():
         if name == "edge":
-            supervisor.read_node(Sender(b"edge"), NodeReport(name=name, tier="edge", release=view), 1.0)
+            supervisor.read_node(
+                Sender(b"edge"), NodeReport(name=name, tier="edge", release=view), 1.0
+            )
         else:
             supervisor.read(Sender(name.encode()), replace(EMPTY, name=name, release=view), 1.0)
+
     supervisor.tick(1.0)
     assert supervisor.loaded is (old if goes_back else new)
     assert view.error in supervisor.find_problems(1.0)[0].text
 
 
-def test_a_silent_machine_is_a_warning_only_after_it_has_started(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_silent_machine_is_a_warning_only_after_it_has_started(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     supervisor = started(present := version("a"))
     caplog.set_level(logging.INFO, "drlctl.state")
     for is_down in (True, False, True):
         supervisor.outer_problems = [blame("down", "door", "does not report")] * is_down
         supervisor.tell_problems(0.0)
         hear(supervisor, 0.0, door=present)
-    assert [record.levelname for record in caplog.records if record.msg == "problem detected"] == ["INFO", "WARNING"]
-    assert [record.details for record in caplog.records if record.msg == "problem resolved"] == [{"problem": "door is back online"}]
+
+    assert [record.levelname for record in caplog.records if record.msg == "problem detected"] == [
+        "INFO",
+        "WARNING",
+    ]
+    assert [record.details for record in caplog.records if record.msg == "problem resolved"] == [
+        {"problem": "door is back online"}
+    ]

@@ -52,15 +52,22 @@ def from_file(certificate: Path | None) -> tls.LoadCertificate | None:
 
 @contextlib.contextmanager
 def serving(token: str = "", certificate: Path | None = None) -> Iterator[HttpStatus]:
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), token, from_file(certificate))) as pages:
+    with contextlib.closing(
+        HttpStatus("127.0.0.1:0", Healthy(), token, from_file(certificate))
+    ) as pages:
         yield pages
 
 
-def code_of(url: str, token: str = "", context: ssl.SSLContext | None = None, host: str = "") -> int:
-    """The status code of a page.  `host`: the header Host, by default that of the URL."""
-    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
+def code_of(
+    url: str, token: str = "", context: ssl.SSLContext | None = None, host: str = ""
+) -> int:
+    """The status code of a page. `host`: the header Host, by default that of the URL."""
+    request = urllib.request.Request(
+        url, headers={"Authorization": f"Bearer {token}"} if token else {}
+    )
     if host:
         request.add_header("Host", host)
+
     try:
         with urllib.request.urlopen(request, timeout=LIMIT_S, context=context) as response:
             return int(response.status)
@@ -73,9 +80,14 @@ def test_the_token_protects_what_the_pages_tell() -> None:
     """Health checks need none, because they tell nothing else."""
     with serving(TOKEN) as pages:
         codes = {
-            path: [code_of(pages.address + path, token) for token in ("", "wrong", TOKEN)] for path in ("/livez", "/metrics", "/status")
+            path: [code_of(pages.address + path, token) for token in ("", "wrong", TOKEN)]
+            for path in ("/livez", "/metrics", "/status")
         }
-    assert codes == {"/livez": [200, 200, 200], "/metrics": [401, 401, 200], "/status": [401, 401, 200]}
+    assert codes == {
+        "/livez": [200, 200, 200],
+        "/metrics": [401, 401, 200],
+        "/status": [401, 401, 200],
+    }
 
 
 @pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", b"ab", bytes(32), None])
@@ -84,8 +96,15 @@ def test_a_lost_token_is_replaced_and_opens_no_page(tmp_path: Path, content: byt
     (tmp_path / "http.token").unlink()
     if content is not None:
         (tmp_path / "http.token").write_bytes(content)
-    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())) as pages:
-        for token, code in (("", b"401"), ("ab", b"401"), ((tmp_path / "http.token").read_text(), b"200")):
+
+    with contextlib.closing(
+        PagesConfig(address="127.0.0.1:0", keys=tmp_path).serve(Healthy())
+    ) as pages:
+        for token, code in (
+            ("", b"401"),
+            ("ab", b"401"),
+            ((tmp_path / "http.token").read_text(), b"200"),
+        ):
             with connect(pages, tmp_path / "http.crt") as connection:
                 connection.sendall(make_request("/status", f"Authorization: bearer {token}"))
                 assert connection.recv(100).split()[1] == code
@@ -93,13 +112,30 @@ def test_a_lost_token_is_replaced_and_opens_no_page(tmp_path: Path, content: byt
 
 @pytest.mark.slow
 def test_pages_without_a_token_refuse_foreign_host_names() -> None:
-    """A stranger's name may resolve to this host.  Health checks, and pages with a token, answer under every name."""
-    own = ("localhost:80", "LOCALHOST", "127.0.0.1:80", "[::1]:80", "192.0.2.1", socket.gethostname())
-    foreign = ("stranger.example:80", "localhost.stranger.example", "127.0.0.1.stranger.example", "[", "x/livez?")
+    """A stranger's name may resolve to this host.
+
+    Health checks, and pages with a token, answer under every name.
+    """
+    own = (
+        "localhost:80",
+        "LOCALHOST",
+        "127.0.0.1:80",
+        "[::1]:80",
+        "192.0.2.1",
+        socket.gethostname(),
+    )
+    foreign = (
+        "stranger.example:80",
+        "localhost.stranger.example",
+        "127.0.0.1.stranger.example",
+        "[",
+        "x/livez?",
+    )
     with serving() as pages:
         assert {code_of(pages.address + "/status", host=host) for host in own} == {200}
         assert {code_of(pages.address + "/status", host=host) for host in foreign} == {421}
         assert code_of(pages.address + "/readyz", host="edge.example") == 200
+
     with serving(TOKEN) as pages:
         assert code_of(pages.address + "/metrics", TOKEN, host="edge.example") == 200
 
@@ -111,11 +147,20 @@ def certificate(tmp_path: Path) -> Path:
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "localhost")])
     now = datetime.datetime.now(datetime.UTC)
     made = (
-        x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now, now + datetime.timedelta(days=1))
+        x509.CertificateBuilder(
+            name,
+            name,
+            key.public_key(),
+            x509.random_serial_number(),
+            now,
+            now + datetime.timedelta(days=1),
+        )
         .add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
         .sign(key, hashes.SHA256())
     )
-    secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    secret = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
     path = tmp_path / "http.pem"
     path.write_bytes(secret + made.public_bytes(serialization.Encoding.PEM))
     return path
@@ -136,14 +181,29 @@ def test_https(certificate: Path, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_certificate", [False, True])
-def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool) -> None:
-    """However many there are.  Each new connection ends the oldest, also one that has not finished its TLS handshake."""
-    with contextlib.ExitStack() as stack, serving(certificate=certificate if with_certificate else None) as pages:
-        monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
+def test_silent_clients_lock_nobody_out(
+    certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool
+) -> None:
+    """However many there are.
+
+    Each new connection ends the oldest, also one that has not finished its TLS handshake.
+    """
+    with (
+        contextlib.ExitStack() as stack,
+        serving(certificate=certificate if with_certificate else None) as pages,
+    ):
+        # Only now, so that the kernel's queue still holds all of them.
+        monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 10)
         host, port = pages.address.rpartition("/")[2].split(":")
-        silent = [stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S)) for _ in range(30)]
+        silent = [
+            stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S))
+            for _ in range(30)
+        ]
         silent[-1].sendall(b"GET /sta")
-        url, context = pages.address.replace("127.0.0.1", "localhost"), ssl.create_default_context(cafile=certificate)
+        url, context = (
+            pages.address.replace("127.0.0.1", "localhost"),
+            ssl.create_default_context(cafile=certificate),
+        )
         assert code_of(url + "/livez", context=context) == 200
         assert silent[0].recv(1) == b"", "the oldest connection has ended"
 
@@ -161,19 +221,29 @@ def shake_hands(pages: HttpStatus, trusted: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("can_write", [True, False])
-def test_a_client_keeps_its_trust_when_the_address_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_write: bool) -> None:
+def test_a_client_keeps_its_trust_when_the_address_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_write: bool
+) -> None:
     make_keys(tmp_path)
     monkeypatch.setattr(tls, "RENEW_S", 1e-6)
-    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path, hosts=("hub",)).serve(Healthy())) as pages:
+    with contextlib.closing(
+        PagesConfig(address="127.0.0.1:0", keys=tmp_path, hosts=("hub",)).serve(Healthy())
+    ) as pages:
         trusted = (tmp_path / "http.crt").read_text()
         assert "PRIVATE" not in trusted
         first = (tmp_path / "http.pem").read_text()
         with pytest.raises(ssl.SSLCertVerificationError):
             shake_hands(pages, trusted, "10.9.8.7")
-        assert (tmp_path / "http.pem").read_text() == first, "a browser's exception is for this certificate"
+
+        assert (tmp_path / "http.pem").read_text() == first, (
+            "a browser's exception is for this certificate"
+        )
         monkeypatch.setattr("drlctl.http_server.certificate.hosts_for_others", lambda: ["10.9.8.7"])
         if not can_write:
-            monkeypatch.setattr("drlctl.http_server.certificate.write_atomically", Mock(side_effect=OSError))
+            monkeypatch.setattr(
+                "drlctl.http_server.certificate.write_atomically", Mock(side_effect=OSError)
+            )
+
         for name in ("10.9.8.7", "hub"):
             shake_hands(pages, trusted, name)
 
@@ -181,7 +251,9 @@ def test_a_client_keeps_its_trust_when_the_address_changes(tmp_path: Path, monke
 def test_the_owners_certificate_is_used_as_it_is(certificate: Path) -> None:
     make_keys(certificate.parent)
     trusted = certificate.read_text()
-    with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=certificate.parent).serve(Healthy())) as pages:
+    with contextlib.closing(
+        PagesConfig(address="127.0.0.1:0", keys=certificate.parent).serve(Healthy())
+    ) as pages:
         shake_hands(pages, trusted, "localhost")
 
 
@@ -196,11 +268,17 @@ def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> 
         HttpStatus("[::1]:0", Healthy())
 
 
-def connect(pages: HttpStatus, certificate: Path | None = None, source: str = "127.0.0.1") -> socket.socket:
-    connection = socket.create_connection(("127.0.0.1", int(pages.address.rpartition(":")[2])), LIMIT_S, (source, 0))
+def connect(
+    pages: HttpStatus, certificate: Path | None = None, source: str = "127.0.0.1"
+) -> socket.socket:
+    connection = socket.create_connection(
+        ("127.0.0.1", int(pages.address.rpartition(":")[2])), LIMIT_S, (source, 0)
+    )
     if certificate is None:
         return connection
-    return ssl.create_default_context(cafile=certificate).wrap_socket(connection, server_hostname="localhost")
+    return ssl.create_default_context(cafile=certificate).wrap_socket(
+        connection, server_hostname="localhost"
+    )
 
 
 def make_request(path: str, *headers: str) -> bytes:
@@ -217,10 +295,17 @@ def read_all(connection: socket.socket) -> bytes:
 
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.parametrize(("num_sent", "num_answered"), [(16, 16), (300, 0)])
-def test_only_few_requests_may_wait_on_a_connection(certificate: Path, has_tls: bool, num_sent: int, num_answered: int) -> None:
+def test_only_few_requests_may_wait_on_a_connection(
+    certificate: Path, has_tls: bool, num_sent: int, num_answered: int
+) -> None:
     used = certificate if has_tls else None
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, from_file(used))) as pages, connect(pages, used) as connection:
-        connection.sendall((num_sent - 1) * make_request("/status") + make_request("/status", "Connection: close"))
+    with (
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN, from_file(used))) as pages,
+        connect(pages, used) as connection,
+    ):
+        connection.sendall(
+            (num_sent - 1) * make_request("/status") + make_request("/status", "Connection: close")
+        )
         assert read_all(connection).count(b"HTTP/1.1 401") == num_answered
 
 
@@ -232,12 +317,22 @@ def test_many_short_headers_are_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_unread_responses_share_one_budget(certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
+def test_unread_responses_share_one_budget(
+    certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool
+) -> None:
     monkeypatch.setattr(http_connection, "MAX_UNSENT_BYTES", 1_000_000)
     used = certificate if has_tls else None
     body = bytes(20_000_000)
     with (
-        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", from_file(used), {"/large": lambda _: HttpResponse(body)})) as pages,
+        contextlib.closing(
+            HttpStatus(
+                "127.0.0.1:0",
+                Healthy(),
+                "",
+                from_file(used),
+                {"/large": lambda _: HttpResponse(body)},
+            )
+        ) as pages,
         connect(pages, used) as deaf,
         connect(pages, used) as honest,
     ):
@@ -258,15 +353,22 @@ def test_a_stream_ends_with_its_connection_although_a_request_waits_behind_it() 
         finally:
             ended.set()
 
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: HttpResponse(stream())})) as pages:
+    with contextlib.closing(
+        HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: HttpResponse(stream())})
+    ) as pages:
         with connect(pages) as connection:
             connection.sendall(2 * make_request("/events"))
             connection.recv(1)
         assert ended.wait(LIMIT_S)
 
 
-def test_strangers_displace_neither_a_holder_of_the_token_nor_another_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN)) as pages, contextlib.ExitStack() as stack:
+def test_strangers_displace_neither_a_holder_of_the_token_nor_another_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with (
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), TOKEN)) as pages,
+        contextlib.ExitStack() as stack,
+    ):
         holder = stack.enter_context(connect(pages))
         holder.sendall(make_request("/status", f"Authorization: Bearer {TOKEN}"))
         holder.recv(1)

@@ -17,7 +17,14 @@ from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusR
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
 from tests.drlctl.processes import RESPONSE_LIMIT_S, DaemonProcess, page, run_joined, until
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    make_node,
+    submit,
+)
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
 
@@ -30,10 +37,12 @@ def health_of(machine: Machine, at_s: float = 2.0) -> NodeHealth:
 
 
 def samples(health: NodeHealth) -> dict[str, float]:
-    """`name{label values}` -> value, as Prometheus reads them.  Labels are in alphabetical order."""
+    """`name{label values}` -> value, as Prometheus reads them. Labels are in alphabetical order."""
     families = text_string_to_metric_families(health.exposition().decode())
     return {
-        f"{sample.name}{{{','.join(value for _, value in sorted(sample.labels.items()))}}}": sample.value
+        (
+            f"{sample.name}{{{','.join(value for _, value in sorted(sample.labels.items()))}}}"
+        ): sample.value
         for family in families
         for sample in family.samples
         if sample.name.startswith("drlctl_")
@@ -54,13 +63,19 @@ def served_device() -> Machine:
 def test_ended_requests_count_by_result_decision_and_latency() -> None:
     """Each request counts once."""
     found = samples(health_of(served_device()))
-    assert found["drlctl_node_requests_total{ok}"] == found["drlctl_node_requests_total{deadline}"] == 1
+    assert (
+        found["drlctl_node_requests_total{ok}"]
+        == found["drlctl_node_requests_total{deadline}"]
+        == 1
+    )
     assert found["drlctl_device_slo_requests_total{on_time}"] == 1
     assert found["drlctl_device_slo_requests_total{missed}"] == 1
     assert found["drlctl_device_decisions_total{client,1,tiny,device,ok,fp32}"] == 1
     assert found["drlctl_device_decisions_total{client,1,tiny,device+edge,deadline,fp32}"] == 1
     assert found["drlctl_device_latency_seconds_sum{}"] == pytest.approx(0.03)
-    buckets = [found[f"drlctl_device_latency_seconds_bucket{{{bound}}}"] for bound in LATENCY_BOUNDS_S]
+    buckets = [
+        found[f"drlctl_device_latency_seconds_bucket{{{bound}}}"] for bound in LATENCY_BOUNDS_S
+    ]
     assert buckets == [float(bound >= 0.03) for bound in LATENCY_BOUNDS_S]
 
 
@@ -68,7 +83,13 @@ def test_clients_cannot_make_labels_without_limit() -> None:
     """However many kinds of decisions they choose, every request counts."""
     ended = EndedRequests()
     for exit in range(2 * MAX_KINDS):
-        ended.add(Plan(decision((0, 0), exit), CLOUD, (False, False, True), (0.0, 0.0, 0.1), False), "client", "ok", 0.1)
+        ended.add(
+            Plan(decision((0, 0), exit), CLOUD, (False, False, True), (0.0, 0.0, 0.1), False),
+            "client",
+            "ok",
+            0.1,
+        )
+
     counted = ended.decisions()
     assert len(counted) == MAX_KINDS + 1
     assert sum(one.num_requests for one in counted) == 2 * MAX_KINDS
@@ -94,8 +115,16 @@ def test_every_metric_has_values() -> None:
             policy=PolicyView(digests={"tiny": "a"}, controller="connected"),
         )
     )
-    names = {family.name for family in text_string_to_metric_families(health.exposition().decode()) if family.samples}
-    expected = {metric.name.removesuffix("_total") for metric in NODE_METRICS} - {"drlctl_node_model_loaded"}  # it has no model files
+    names = {
+        family.name
+        for family in text_string_to_metric_families(health.exposition().decode())
+        if family.samples
+    }
+
+    # It has no model files.
+    expected = {metric.name.removesuffix("_total") for metric in NODE_METRICS} - {
+        "drlctl_node_model_loaded"
+    }
     assert expected <= names
 
 
@@ -110,13 +139,17 @@ def test_a_node_without_a_upstream_node_has_no_link() -> None:
 
 def test_every_event_is_counted_somewhere() -> None:
     """The list of events has no name that the nodes do not use."""
-    text = "\n".join(path.read_text() for folder in ("node", "protocol", "inference") for path in (RUNTIME / folder).rglob("*.py"))
+    text = "\n".join(
+        path.read_text()
+        for folder in ("node", "protocol", "inference")
+        for path in (RUNTIME / folder).rglob("*.py")
+    )
     known = {name.removeprefix("cache_").removeprefix("refused_") for name in EVENTS}
     assert [name for name in known if not re.search(rf"\b{name}\b", text)] == []
 
 
 def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Starting: live, not ready.  Running: both.  Stopping: not ready.  Hanging: neither."""
+    """Starting: live, not ready. Running: both. Stopping: not ready. Hanging: neither."""
 
     def state(health: NodeHealth) -> tuple[bool, bool]:
         return health.live(), health.ready()
@@ -142,7 +175,9 @@ def test_a_node_serves_its_pages(running: DaemonProcess) -> None:
         assert page(http + "/livez")[0] == 200
         assert json.loads(page(http + "/status")[1])["tier"] == "edge"
         metrics = page(http + "/metrics")[1]
-        assert all(f'drlctl_node_requests_total{{result="{result}"}} 0.0' in metrics for result in RESULTS)
+        assert all(
+            f'drlctl_node_requests_total{{result="{result}"}} 0.0' in metrics for result in RESULTS
+        )
         assert "process_cpu_seconds_total" in metrics
         assert edge.stop(RESPONSE_LIMIT_S) == 0
 
@@ -152,6 +187,9 @@ def test_a_name_cannot_add_a_metric() -> None:
     name = 'x"} 1\nforged 1\\'
     health = NodeHealth()
     health.update(msgspec.structs.replace(make_node().status(0, 1.0), name=name))
-    families = {family.name: family for family in text_string_to_metric_families(health.exposition().decode())}
+    families = {
+        family.name: family
+        for family in text_string_to_metric_families(health.exposition().decode())
+    }
     assert "forged" not in families
     assert families["drlctl_node_info"].samples[0].labels["name"] == name

@@ -33,18 +33,30 @@ def systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
 def test_notifications_follow_the_health(systemd: socket.socket) -> None:
     """Nothing before the process is ready, and nothing while its loop hangs."""
     responses = iter([True, False, False, True])
-    health = Mock(ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(responses, False)))
+    health = Mock(
+        ready=Mock(return_value=False), live=Mock(side_effect=lambda: next(responses, False))
+    )
     with notify_systemd(health):
         until(lambda: health.ready.call_count > 2)
+
     assert not counts_as_started()
     health.ready.return_value = True
     with notify_systemd(health):
         until(lambda: health.live.call_count > 6)
-    assert [systemd.recv(64) for _ in range(4)] == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1", b"STOPPING=1"]
+
+    assert [systemd.recv(64) for _ in range(4)] == [
+        b"READY=1",
+        b"WATCHDOG=1",
+        b"WATCHDOG=1",
+        b"STOPPING=1",
+    ]
     assert counts_as_started()
 
 
-@pytest.mark.parametrize(("variable", "value"), [("WATCHDOG_USEC", "0"), ("WATCHDOG_USEC", "soon"), ("WATCHDOG_PID", "0")])
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [("WATCHDOG_USEC", "0"), ("WATCHDOG_USEC", "soon"), ("WATCHDOG_PID", "0")],
+)
 def test_invalid_watchdogs_and_those_of_others_are_ignored(
     systemd: socket.socket, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
 ) -> None:
@@ -53,7 +65,9 @@ def test_invalid_watchdogs_and_those_of_others_are_ignored(
     assert _read_watchdog_period_s() is None
 
 
-def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_missing_socket_is_logged_once(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "/no/such/socket")
     health = Mock()
     with notify_systemd(health):
@@ -69,7 +83,9 @@ def test_a_controller_notifies(systemd: socket.socket, running: DaemonProcess) -
 
 @pytest.mark.long
 @pytest.mark.live
-def test_a_node_notifies_without_status_pages(running: DaemonProcess, systemd: socket.socket) -> None:
+def test_a_node_notifies_without_status_pages(
+    running: DaemonProcess, systemd: socket.socket
+) -> None:
     """The controller has started before there was a socket."""
     with run_joined(running, "edge") as edge:
         assert [systemd.recv(64), systemd.recv(64)] == [b"READY=1", b"WATCHDOG=1"]

@@ -37,9 +37,16 @@ def receiver() -> Iterator[Receiver]:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             assert self.path == "/v1/traces"
-            for group in ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"]))).resource_spans:
+            for group in ExportTraceServiceRequest.FromString(
+                self.rfile.read(int(self.headers["Content-Length"]))
+            ).resource_spans:
                 service = attribute(group.resource, "service.name").string_value
-                spans.extend((f"{service}/{span.name}", span) for scope in group.scope_spans for span in scope.spans)
+                spans.extend(
+                    (f"{service}/{span.name}", span)
+                    for scope in group.scope_spans
+                    for span in scope.spans
+                )
+
             self.send_response(200)
             self.end_headers()
 
@@ -55,18 +62,32 @@ def attribute(owner: Any, key: str) -> Any:
 
 def test_every_part_of_the_latency_is_in_a_span() -> None:
     """Also parts that are added to Breakdown later."""
-    ones = {name: (1.0,) * len(zero) if isinstance(zero, tuple) else 1.0 for name, zero in msgspec.structs.asdict(Breakdown()).items()}
+    ones = {
+        name: (1.0,) * len(zero) if isinstance(zero, tuple) else 1.0
+        for name, zero in msgspec.structs.asdict(Breakdown()).items()
+    }
     assert build_spans(Breakdown(**ones)).duration_s == Breakdown(**ones).total_s()
 
 
 def test_spans_of_three_tiers_are_nested(receiver: Receiver) -> None:
     url, spans = receiver
     with contextlib.closing(Traces(url, "kitchen", 5)) as traces:
-        traces.add(Outcome(request_id=1, status="ok", breakdown=Breakdown(decision_s=1, compute_s=(0, 2, 3), transfer_s=(4, 6))))
+        traces.add(
+            Outcome(
+                request_id=1,
+                status="ok",
+                breakdown=Breakdown(decision_s=1, compute_s=(0, 2, 3), transfer_s=(4, 6)),
+            )
+        )
+
     names = {span.span_id: name for name, span in spans}
     zero_ns = min(span.start_time_unix_nano for _, span in spans)
     assert {
-        name: (names.get(span.parent_span_id), (span.start_time_unix_nano - zero_ns) / 1e9, (span.end_time_unix_nano - zero_ns) / 1e9)
+        name: (
+            names.get(span.parent_span_id),
+            (span.start_time_unix_nano - zero_ns) / 1e9,
+            (span.end_time_unix_nano - zero_ns) / 1e9,
+        )
         for name, span in spans
     } == {
         "drlctl-device/device": (None, 0, 16),
@@ -81,15 +102,27 @@ def test_spans_of_three_tiers_are_nested(receiver: Receiver) -> None:
     assert len({span.trace_id for _, span in spans}) == 1
 
 
-def test_failed_and_slow_requests_are_sent_but_not_absurd_ones(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_and_slow_requests_are_sent_but_not_absurd_ones(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.monitoring.traces.PERIOD_S", 100.0)
     url, spans = receiver
     with contextlib.closing(Traces(url, "kitchen", 3)) as traces:
         for number in (1, 3, 2):
             traces.add(Outcome(request_id=number, status="ok", latency_s=number))
         traces.add(Outcome(request_id=4, status="overload", message="the queue is full"))
-        traces.add(Outcome(request_id=5, status="deadline", latency_s=1e308, breakdown=Breakdown(client_s=1e308)))
-    assert {attribute(span, "drlctl.request_id").int_value: span.status.message for _, span in spans} == {4: "the queue is full", 3: ""}
+        traces.add(
+            Outcome(
+                request_id=5,
+                status="deadline",
+                latency_s=1e308,
+                breakdown=Breakdown(client_s=1e308),
+            )
+        )
+
+    assert {
+        attribute(span, "drlctl.request_id").int_value: span.status.message for _, span in spans
+    } == {4: "the queue is full", 3: ""}
 
 
 @pytest.mark.slow
@@ -99,7 +132,9 @@ def test_a_receiver_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture
     assert len(caplog.records) == 1
 
 
-@pytest.mark.parametrize("url", ["collector:4318", "grpc://collector", "http://", "http://collector:port", "http://["])
+@pytest.mark.parametrize(
+    "url", ["collector:4318", "grpc://collector", "http://", "http://collector:port", "http://["]
+)
 def test_invalid_urls_are_refused(url: str) -> None:
     with pytest.raises(InvalidConfig, match="traces_url"):
         resolve_endpoint(url)
@@ -107,14 +142,23 @@ def test_invalid_urls_are_refused(url: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.live
-def test_a_device_sends_its_last_trace_before_it_ends(receiver: Receiver, digits_model: Path, tmp_path: Path) -> None:
+def test_a_device_sends_its_last_trace_before_it_ends(
+    receiver: Receiver, digits_model: Path, tmp_path: Path
+) -> None:
     url, spans = receiver
     prepare_site(tmp_path)
     publish(tmp_path, [digits_model], settings=[f"site.traces_url={url}"])
     with daemon(tmp_path) as controller, run_joined(controller, "device") as device:
         with Client(device.ready["address"]) as client:
-            outcome = client.infer(Path(__file__).parents[3] / "examples" / "seven.png", deadline_s=START_LIMIT_S).outcome
+            outcome = client.infer(
+                Path(__file__).parents[3] / "examples" / "seven.png", deadline_s=START_LIMIT_S
+            ).outcome
         assert device.stop(START_LIMIT_S) == 0
+
     compute = dict(spans)["drlctl-device/compute"]
-    assert compute.end_time_unix_nano - compute.start_time_unix_nano == int(outcome.breakdown.compute_s[0] * 1e9)
-    assert attribute(dict(spans)["drlctl-device/device"], "drlctl.model").string_value == "digits-cnn"
+    assert compute.end_time_unix_nano - compute.start_time_unix_nano == int(
+        outcome.breakdown.compute_s[0] * 1e9
+    )
+    assert (
+        attribute(dict(spans)["drlctl-device/device"], "drlctl.model").string_value == "digits-cnn"
+    )

@@ -23,11 +23,25 @@ from tests.drlctl.bundles import make_bundle
 
 pytestmark = pytest.mark.live
 
-LINK = LinkConfig(rate=ConstantRate(bytes_per_s=5e6), down_rate=ConstantRate(bytes_per_s=5e6), delay_s=0.005, jitter_s=0.002)
+LINK = LinkConfig(
+    rate=ConstantRate(bytes_per_s=5e6),
+    down_rate=ConstantRate(bytes_per_s=5e6),
+    delay_s=0.005,
+    jitter_s=0.002,
+)
 SCENARIO = Scenario(
     name="two devices",
-    topology=Topology(num_devices=2, uplink=LINK, wan=LINK, telemetry_period_s=0.1, peer_timeout_s=5.0, decision_budget_s=2.0),
-    workload=WorkloadConfig(num_requests=40, rate_per_s=20.0, burst_rate_per_s=20.0, deadline_s=10.0),
+    topology=Topology(
+        num_devices=2,
+        uplink=LINK,
+        wan=LINK,
+        telemetry_period_s=0.1,
+        peer_timeout_s=5.0,
+        decision_budget_s=2.0,
+    ),
+    workload=WorkloadConfig(
+        num_requests=40, rate_per_s=20.0, burst_rate_per_s=20.0, deadline_s=10.0
+    ),
     background=BackgroundConfig(rate_per_s=5.0, burst_rate_per_s=5.0),
 )
 
@@ -47,11 +61,15 @@ def learned() -> BundlePolicy:
 def check(episode: PlayedEpisode, num_requests: int = SCENARIO.workload.num_requests) -> None:
     """Check that every request has the decision of its device's controller."""
     assert sorted(outcome.request_id for outcome in episode.outcomes) == list(range(num_requests))
-    assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {("ok", "controller")}
+    assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {
+        ("ok", "controller")
+    }
 
 
 @pytest.mark.long
-def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSystem, learned: BundlePolicy) -> None:
+def test_two_devices_with_the_learned_controller_run_side_by_side(
+    first: LiveSystem, learned: BundlePolicy
+) -> None:
     """One policy decides for two devices at the same time."""
     episode = run_on_all_devices(first, learned, 1, num_requests=SCENARIO.num_requests)
     check(episode, SCENARIO.num_requests)
@@ -59,10 +77,14 @@ def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSys
 
 
 @pytest.mark.long
-def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: BundlePolicy) -> None:
+def test_a_device_that_begins_episodes_does_not_disturb_another(
+    first: LiveSystem, learned: BundlePolicy
+) -> None:
     """One device can start short episodes while another runs a long one."""
     (second,) = first.other_devices
-    short = msgspec.structs.replace(second.scenario, workload=msgspec.structs.replace(SCENARIO.workload, num_requests=2))
+    short = msgspec.structs.replace(
+        second.scenario, workload=msgspec.structs.replace(SCENARIO.workload, num_requests=2)
+    )
     with ThreadPoolExecutor(1) as pool, patch.object(second, "scenario", short):
         episode = pool.submit(run_episode, first, learned, 3)
         num_begun = 0
@@ -70,6 +92,7 @@ def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSyste
             run_episode(second, BundlePolicy(make_bundle()), num_begun)
             num_begun += 1
         check(episode.result())
+
     assert num_begun > 1
     check(run_episode(second, learned, 4))
 
@@ -89,5 +112,7 @@ def test_each_device_has_its_own_requests(first: LiveSystem) -> None:
 
 def test_more_devices_need_no_other_profile() -> None:
     """Scenarios with one and with several devices can use the same profile."""
-    alone = msgspec.structs.replace(SCENARIO, topology=msgspec.structs.replace(SCENARIO.topology, num_devices=1))
+    alone = msgspec.structs.replace(
+        SCENARIO, topology=msgspec.structs.replace(SCENARIO.topology, num_devices=1)
+    )
     assert alone.hash_topology() == SCENARIO.hash_topology()

@@ -71,15 +71,25 @@ class Built(NamedTuple):
 
 @pytest.fixture(scope="module")
 def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
-    """Two classifiers of colours with one name, for images of different sizes.  Red is `c` for the first, and `x` for the second."""
+    """Two classifiers of colours with one name, for images of different sizes.
+
+    Red is `c` for the first, and `x` for the second.
+    """
     built = []
     for side, colours, head in (
         (16, {"a": "blue", "b": "lime", "c": "red"}, EYE[:, ::-1]),
         (24, {"x": "red", "y": "lime", "z": "blue"}, EYE),
     ):
         folder = tmp_path_factory.mktemp("version")
-        file = write(folder, f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=head.copy())
-        options = ModelOptions(data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN))
+        file = write(
+            folder,
+            f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head)"
+            " }",
+            head=head.copy(),
+        )
+        options = ModelOptions(
+            data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN)
+        )
         model = build_spec(add_spec(str(file), options), folder)
         built.append(Built(model, load_manifest(model).version, pretrained_bundle(model)))
     return built[0], built[1]
@@ -93,7 +103,13 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
 
 
 def joined(
-    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", frontend: HttpFrontend | None = None, **more: Any
+    site: Path,
+    tier: str,
+    controller: str,
+    upstream: str = "",
+    name: str = "",
+    frontend: HttpFrontend | None = None,
+    **more: Any,
 ) -> contextlib.AbstractContextManager[NodeLoop]:
     config = NodeConfig(
         name=name or tier,
@@ -124,48 +140,98 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
     with contextlib.ExitStack() as stack:
         controller = stack.enter_context(daemon(site))
         edge = stack.enter_context(joined(site, "edge", controller.address))
-        frontend = stack.enter_context(contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
-        device = stack.enter_context(joined(site, "device", controller.address, edge.address, frontend=frontend))
+        frontend = stack.enter_context(
+            contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth()))
+        )
+        device = stack.enter_context(
+            joined(site, "device", controller.address, edge.address, frontend=frontend)
+        )
         busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
         replies: list[tuple[str, str | None]] = []
 
         def ask() -> None:
             reply = busy.infer(red_image(), deadline_s=30.0)
-            with urllib.request.urlopen(f"{frontend.address}/v2/models/net/infer?deadline_s=30", red_image()) as response:
+            with urllib.request.urlopen(
+                f"{frontend.address}/v2/models/net/infer?deadline_s=30", red_image()
+            ) as response:
                 over_http = json.load(response)
-            replies.extend([(reply.version, reply.prediction), (over_http["model_version"], over_http["prediction"])])
+
+            replies.extend(
+                [
+                    (reply.version, reply.prediction),
+                    (over_http["model_version"], over_http["prediction"]),
+                ]
+            )
 
         def has_asked_and_runs(number: int) -> bool:
             ask()
             view = ReleaseFolder(site).state().view
             return view.present == number and not view.behind
 
-        assert idle.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        assert (
+            idle.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        )
         publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct")
         until(lambda: has_asked_and_runs(2), 60.0)
-        assert (replies[0], replies[-1], set(replies)) == ((old.version, "c"), (new.version, "x"), right)
-        assert idle.infer(red_image(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").prediction == "x"
+        assert (replies[0], replies[-1], set(replies)) == (
+            (old.version, "c"),
+            (new.version, "x"),
+            right,
+        )
+        assert (
+            idle.infer(
+                red_image(),
+                deadline_s=30.0,
+                decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}",
+            ).prediction
+            == "x"
+        )
         with pytest.raises(InvalidInput):
             busy.infer(red_image(), version=old.version)
 
         done = run_here("rollback", "--site", str(site), cwd=site)
-        assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "release 1 runs on 2 of 2 connected nodes")
-        assert busy.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        assert (done.returncode, done.stdout.splitlines()[-1]) == (
+            0,
+            "release 1 runs on 2 of 2 connected nodes",
+        )
+        assert (
+            busy.infer(np.zeros((1, 3, 16, 16), np.float32), deadline_s=30.0).version == old.version
+        )
         ask()
         assert replies[-2:] == [(old.version, "c")] * 2
         assert run_here("rollback", "--site", str(site), cwd=site).returncode == 65
-    with joined(site, "device", controller.address) as device, Client(device.address, keys=keys) as client:
+    with (
+        joined(site, "device", controller.address) as device,
+        Client(device.address, keys=keys) as client,
+    ):
         assert client.infer(red_image(), deadline_s=30.0).prediction == "c"
 
 
 @pytest.mark.long
 @pytest.mark.live
-def test_the_canary_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
+def test_the_canary_withdraws_a_model_that_fails_on_real_requests(
+    site: Path, tmp_path: Path
+) -> None:
     """It passes its build, but reads beyond a table if an image is red."""
-    steps = "shade = MatMul(rgb, redness)  place = Cast<to = 7>(shade)  bias = Gather(table, place)  y = Add(rgb, bias)"
-    weights = {"redness": np.array([[1.5], [-0.5], [-0.5]], np.float32), "table": np.ones(1, np.float32)}
-    file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  {steps} }}", None, **weights)
-    options = ModelOptions(data=paint(tmp_path, a="maroon", b="lime", c="blue"), variants=("fp32",), settings=Settings(**PLAIN))
+    steps = (
+        "shade = MatMul(rgb, redness)  place = Cast<to = 7>(shade)  bias = Gather(table, place)  y"
+        " = Add(rgb, bias)"
+    )
+    weights = {
+        "redness": np.array([[1.5], [-0.5], [-0.5]], np.float32),
+        "table": np.ones(1, np.float32),
+    }
+    file = write(
+        tmp_path,
+        f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  {steps} }}",
+        None,
+        **weights,
+    )
+    options = ModelOptions(
+        data=paint(tmp_path, a="maroon", b="lime", c="blue"),
+        variants=("fp32",),
+        settings=Settings(**PLAIN),
+    )
     broken = build_spec(add_spec(str(file), options), tmp_path)
     with (
         daemon(site) as controller,
@@ -187,21 +253,33 @@ def test_the_canary_withdraws_a_model_that_fails_on_real_requests(site: Path, tm
 
 
 @pytest.mark.live
-def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again(site: Path) -> None:
+def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again(
+    site: Path,
+) -> None:
     keys, store = site.parent / "keys", site.parent / "store"
     make_keys(keys)
     prepare_site(site)
     with edit_members(site) as members:
         members.add("edge", Keyring(keys).own.public, "edge")
     file = ReleaseFolder(site).read(1).file
-    job = LoadRelease(ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0))
+    job = LoadRelease(
+        ref=ReleaseRef(number=1, sha256=file.sha256, num_bytes=file.num_bytes, max_drift=2.0)
+    )
     with daemon(site) as controller, Context(str(keys)) as context:
 
         def error() -> str:
-            config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store))
+            config = NodeConfig(
+                name="edge",
+                tier="edge",
+                keys=str(keys),
+                controller=controller.address,
+                store_dir=str(store),
+            )
             with (
                 contextlib.closing(WorkerSupervisor(config)) as workers,
-                contextlib.closing(ReleaseLoader(config, context, Provision(config, workers), None, lambda: None)) as loader,
+                contextlib.closing(
+                    ReleaseLoader(config, context, Provision(config, workers), None, lambda: None)
+                ) as loader,
             ):
                 loader.submit(job)
                 until(lambda: bool(loader.done), 30.0)
@@ -231,25 +309,47 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
                 return session.status().moved_to
 
         with joined(site, "edge", controller.address, name="hall") as hall:
-            device = stack.enter_context(joined(site, "device", controller.address, hall.address, other_edges=(yard.address,)))
+            device = stack.enter_context(
+                joined(
+                    site, "device", controller.address, hall.address, other_edges=(yard.address,)
+                )
+            )
             with Session(context, hall.address) as session:
-                until(lambda: session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1, 30.0)
-            monkeypatch.setattr(site_move, "find_edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
+                until(
+                    lambda: (
+                        session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1
+                    ),
+                    30.0,
+                )
+            monkeypatch.setattr(
+                site_move,
+                "find_edge_address",
+                lambda _, name: {"hall": hall, "yard": yard}[name].address,
+            )
             moved = site_move.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
             assert (moved.num_moved, moved.num_staying) == (1, 0)
             assert ReleaseFolder(site).state().view.label.endswith("hall moved to yard")
-        with joined(site, "edge", controller.address, name="hall") as hall, Session(context, device.address) as session:
+        with (
+            joined(site, "edge", controller.address, name="hall") as hall,
+            Session(context, device.address) as session,
+        ):
             assert (moved_to(hall), moved_to(yard)) == (yard.address, None)
-            assert [edge.name for edge in session.status().edges if edge.state == "in use"] == ["yard"]
+            assert [edge.name for edge in session.status().edges if edge.state == "in use"] == [
+                "yard"
+            ]
             assert run_here("rollback", "--no-wait", "--site", str(site), cwd=site).returncode == 0
             until(lambda: moved_to(hall) is None, 30.0)
 
 
 @pytest.mark.live
-def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(
+    site: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hungry = ComputePower(busy_watts=1e9, idle_watts=0)
     call = WorkerSupervisor.call
-    monkeypatch.setattr(WorkerSupervisor, "call", lambda *arguments: replace(call(*arguments), power=hungry))
+    monkeypatch.setattr(
+        WorkerSupervisor, "call", lambda *arguments: replace(call(*arguments), power=hungry)
+    )
     with (
         daemon(site) as controller,
         joined(site, "device", controller.address, measures_power=True) as device,
@@ -257,10 +357,17 @@ def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: 
     ):
         outcome = client.infer(red_image(), deadline_s=30.0).outcome
         assert outcome.energy_joules >= 0.99e9 * outcome.breakdown.compute_s[0] > 0
-        assert device.machine.node.get_feature(Releases).present.policies["net"].fallback.cost_model.compute_power == hungry
+        assert (
+            device.machine.node.get_feature(Releases)
+            .present.policies["net"]
+            .fallback.cost_model.compute_power
+            == hungry
+        )
 
 
-def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site: Path, versions: tuple[Built, Built]) -> None:
+def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(
+    site: Path, versions: tuple[Built, Built]
+) -> None:
     folder = ReleaseFolder(site)
 
     def carried_out(release: Release, order: Order) -> list[tuple[str, str]]:
@@ -269,7 +376,11 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
 
     def order_move(source: str, target: str) -> tuple[Release, Order]:
         return publish(
-            site, mode="direct", move=ReleasedMove(source=source, source_key="key", target=target, target_address=f"tcp://{target}:1")
+            site,
+            mode="direct",
+            move=ReleasedMove(
+                source=source, source_key="key", target=target, target_address=f"tcp://{target}:1"
+            ),
         )
 
     assert carried_out(*order_move("hall", "yard")) == [("hall", "yard")]
@@ -277,12 +388,17 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
     with pytest.raises(InvalidRelease, match="release 3 is being rolled out"):
         order_move("shed", "yard")
     assert carried_out(*waiting) == [("hall", "yard")]
-    assert (waiting[0].find_move_address("hall", "key"), waiting[0].find_move_address("hall", "another key")) == ("tcp://yard:1", None)
+    assert (
+        waiting[0].find_move_address("hall", "key"),
+        waiting[0].find_move_address("hall", "another key"),
+    ) == ("tcp://yard:1", None)
     assert carried_out(*order_move("shed", "yard")) == [("hall", "yard"), ("shed", "yard")]
     assert carried_out(*order_move("yard", "hall")) == [("shed", "yard"), ("yard", "hall")]
 
 
-def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site: Path, versions: tuple[Built, Built]) -> None:
+def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(
+    site: Path, versions: tuple[Built, Built]
+) -> None:
     old, new = versions
     folder = ReleaseFolder(site)
     with pytest.raises(InvalidBundle, match=f"got version {new.version}"):
@@ -323,11 +439,17 @@ def test_a_changed_release_is_refused(site: Path) -> None:
         ReleaseFolder(site).read(1, signers)
 
 
-def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path, versions: tuple[Built, Built], run_here: RunHere) -> None:
+def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(
+    site: Path, versions: tuple[Built, Built], run_here: RunHere
+) -> None:
     def release(*arguments: str) -> str:
         done = run_here("release", *arguments, "--no-wait", "--site", str(site), cwd=site)
         folder = ReleaseFolder(site)
-        return done.stderr if done.returncode else folder.read(folder.find_present()).release.policies["net"].policy_spec
+        return (
+            done.stderr
+            if done.returncode
+            else folder.read(folder.find_present()).release.policies["net"].policy_spec
+        )
 
     assert release("--policy", "edge-only") == release(str(versions[1].folder)) == "edge-only"
     assert "did you mean 'greedy'" in release("--policy", "gredy")
@@ -338,11 +460,20 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Path, digits_model: Path) -> None:
-    (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
+def test_each_model_is_decided_by_its_own_policy_without_the_controller(
+    site: Path, digits_model: Path
+) -> None:
+    (site.parent / "own.py").write_text(
+        "from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']"
+    )
     own = f"{site.parent}/own.py:make"
     policy_specs = {"net": "device-only", "digits-cnn": identify_code(own)}
-    publish(site, [digits_model], policy_specs=policy_specs, settings=["topology.decision_budget_s=10", NO_IMAGE_CODECS])
+    publish(
+        site,
+        [digits_model],
+        policy_specs=policy_specs,
+        settings=["topology.decision_budget_s=10", NO_IMAGE_CODECS],
+    )
     with (
         daemon(site) as controller,
         run_joined(controller, "edge"),
@@ -361,7 +492,9 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
 
 @pytest.mark.live
 def test_a_custom_policy_that_no_longer_starts_gives_way_to_the_pretrained_one(site: Path) -> None:
-    (site.parent / "own.py").write_text("from drlctl import a_name_that_an_upgrade_has_removed as make")
+    (site.parent / "own.py").write_text(
+        "from drlctl import a_name_that_an_upgrade_has_removed as make"
+    )
     own = f"{site.parent}/own.py:make"
     publish(site, policy_specs={"net": identify_code(own)}, mode="direct")
     with (
@@ -373,12 +506,26 @@ def test_a_custom_policy_that_no_longer_starts_gives_way_to_the_pretrained_one(s
         assert "does not start" in device.machine.node.get_feature(Releases).view.error
 
 
-def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure(site: Path, versions: tuple[Built, Built]) -> None:
+def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure(
+    site: Path, versions: tuple[Built, Built]
+) -> None:
     told: list[str] = []
     new = versions[1]
-    _, order = publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct", settings=["workload.max_similarity=0"], tell=told.append)
-    assert "signature of net changes from x: float32[1, 3, 16, 16] -> y: float32[1, 3] to x: float32[1, 3, 24, 24]" in told[0]
-    ReleaseFolder(site).save(RolloutState(order_id=order.id, view=RolloutView(present=1), has_failed=True))
+    _, order = publish(
+        site,
+        [new.folder],
+        [ModelPolicy(new.bundle)],
+        "direct",
+        settings=["workload.max_similarity=0"],
+        tell=told.append,
+    )
+    assert (
+        "signature of net changes from x: float32[1, 3, 16, 16] -> y: float32[1, 3] to x:"
+        " float32[1, 3, 24, 24]"
+    ) in told[0]
+    ReleaseFolder(site).save(
+        RolloutState(order_id=order.id, view=RolloutView(present=1), has_failed=True)
+    )
     assert read_site_scenario(site).workload.max_similarity == 0
     order_rollback(site)
     assert read_site_scenario(site).workload.max_similarity == 1
@@ -386,18 +533,32 @@ def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure
 
 @pytest.mark.long
 @pytest.mark.live
-def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(site: Path, versions: tuple[Built, Built]) -> None:
+def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(
+    site: Path, versions: tuple[Built, Built]
+) -> None:
     store = site.parent / "device"
 
     def check_start(number: int, reply: str) -> None:
-        with joined(site, "device", controller.address) as device, Client(device.address, keys=site / "keys") as client:
+        with (
+            joined(site, "device", controller.address) as device,
+            Client(device.address, keys=site / "keys") as client,
+        ):
             assert client.infer(red_image(), deadline_s=30.0).prediction == reply
-            assert (device.machine.node.get_feature(Releases).view.present, device.machine.node.limits.max_similarity) == (number, 0)
+            assert (
+                device.machine.node.get_feature(Releases).view.present,
+                device.machine.node.limits.max_similarity,
+            ) == (number, 0)
 
     with daemon(site) as controller:
         with joined(site, "device", controller.address):
             new = versions[1]
-            release, _ = publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct", settings=["workload.max_similarity=0"])
+            release, _ = publish(
+                site,
+                [new.folder],
+                [ModelPolicy(new.bundle)],
+                "direct",
+                settings=["workload.max_similarity=0"],
+            )
             until(lambda: ReleaseRecord(next(store.glob("*.json"))).last.number == 2, 60.0)
         policy_file = store / release.policy_files[0].sha256
         policy_file.unlink()
@@ -416,10 +577,14 @@ def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(si
 def test_the_canary_withdraws_a_model_that_does_not_take_the_clients_tensors(
     site: Path, versions: tuple[Built, Built], is_http: bool
 ) -> None:
-    body = json.dumps({"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}).encode()
+    body = json.dumps(
+        {"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}
+    ).encode()
     with (
         daemon(site) as controller,
-        contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())) as frontend,
+        contextlib.closing(
+            HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())
+        ) as frontend,
         joined(site, "device", controller.address, frontend=frontend) as device,
         Client(device.address, keys=site / "keys") as client,
     ):

@@ -55,8 +55,14 @@ class Site:
 
     def start(self, name: str, *folders: Path, **more: Any) -> NodeLoop:
         own, tier = self._folder / name, "device" if name == "device" else "edge"
-        more |= {"model_dirs": tuple(map(str, folders)), "keys": str(own), "store_dir": str(own / "store")}
-        return self._stack.enter_context(serving(NodeConfig(name=name, tier=tier, topology=TOPOLOGY, preload=False, **more)))
+        more |= {
+            "model_dirs": tuple(map(str, folders)),
+            "keys": str(own),
+            "store_dir": str(own / "store"),
+        }
+        return self._stack.enter_context(
+            serving(NodeConfig(name=name, tier=tier, topology=TOPOLOGY, preload=False, **more))
+        )
 
     def connect(self, node: NodeLoop) -> Session:
         return self._stack.enter_context(Session(self._context, node.address))
@@ -65,7 +71,11 @@ class Site:
         """One variant of a model under a name."""
         folder = shutil.copytree(model, self._folder / f"{name}-{variant}")
         manifest = json.loads((folder / MANIFEST_NAME).read_text())
-        (folder / MANIFEST_NAME).write_text(json.dumps(manifest | {"model": name, "variants": {variant: manifest["variants"][variant]}}))
+        (folder / MANIFEST_NAME).write_text(
+            json.dumps(
+                manifest | {"model": name, "variants": {variant: manifest["variants"][variant]}}
+            )
+        )
         return folder
 
 
@@ -88,14 +98,25 @@ def move_between(source: NodeLoop, target: NodeLoop, wait_s: float = 60.0) -> Mo
 
 
 def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
-    wait_until(lambda: (edge.address, state) in [(one.address, one.state) for one in device.status().edges], f"the state {state!r}")
+    wait_until(
+        lambda: (
+            (edge.address, state) in [(one.address, one.state) for one in device.status().edges]
+        ),
+        f"the state {state!r}",
+    )
 
 
 @pytest.mark.long
 @pytest.mark.live
 def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path) -> None:
-    """The device has never heard of the new edge. Then back, and to an edge without the device's trust."""
-    model, image = site.part(digits_model, MODEL, "fp32"), load_examples(digits_model, "test").images[0]
+    """The device has never heard of the new edge.
+
+    Then back, and to an edge without the device's trust.
+    """
+    model, image = (
+        site.part(digits_model, MODEL, "fp32"),
+        load_examples(digits_model, "test").images[0],
+    )
     site.allow("device", "yard", "edge")
     hall, yard = site.start("hall", model), site.start("yard", model)
     node = site.start("device", model, upstream=hall.address)
@@ -104,7 +125,9 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
     before = device.infer(MODEL, image, DEADLINE_S, ON_EDGE)
 
     def ask() -> set[str]:
-        return {device.infer(MODEL, image, DEADLINE_S, ON_EDGE).status for _ in iter(stop.is_set, True)}
+        return {
+            device.infer(MODEL, image, DEADLINE_S, ON_EDGE).status for _ in iter(stop.is_set, True)
+        }
 
     with ThreadPoolExecutor() as pool:
         statuses = pool.submit(ask)
@@ -114,12 +137,17 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
             stop.set()
     assert statuses.result() == {"ok"}
     assert moved.num_moved == 1
-    assert "device uses yard at tcp://127.0.0.1:" in CliRunner().invoke(app, ["status", "--address", node.address]).stdout
+    assert (
+        "device uses yard at tcp://127.0.0.1:"
+        in CliRunner().invoke(app, ["status", "--address", node.address]).stdout
+    )
     assert device.infer(MODEL, image, DEADLINE_S, ON_EDGE).prediction == before.prediction
     assert move_between(yard, hall).num_staying == 0
     wait_for(device, hall, "in use")
     site.allow("device", "yard", "client")
-    wait_until(lambda: all(one.name != "yard" for one in device.status().edges), "the end of the trust")
+    wait_until(
+        lambda: all(one.name != "yard" for one in device.status().edges), "the end of the trust"
+    )
     assert move_between(hall, yard, wait_s=0.0).staying == ("device",)
     wait_for(device, yard, UNTRUSTED)
 
@@ -147,4 +175,9 @@ def test_a_device_finds_the_edges_that_it_trusts(site: Site, digits_model: Path)
     wait_for(device, yard, "in use")
     hall.stop()
     wait_for(device, hall, SILENT)
-    assert device.infer(MODEL, load_examples(digits_model, "test").images[0], DEADLINE_S, ON_EDGE).status == "ok"
+    assert (
+        device.infer(
+            MODEL, load_examples(digits_model, "test").images[0], DEADLINE_S, ON_EDGE
+        ).status
+        == "ok"
+    )

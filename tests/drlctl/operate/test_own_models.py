@@ -1,4 +1,6 @@
-"""Tests of a user's own models: versions on live nodes and in profiles, and how models are kept, copied and removed."""
+"""Tests of a user's own models: versions on live nodes and in profiles, and how models are kept,
+copied and removed.
+"""
 
 from __future__ import annotations
 
@@ -58,25 +60,38 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path:
-    """Add the model `net`, whose class is its largest input.  Each `order` of its hidden values is as right."""
+    """Add the model `net`, whose class is its largest input.
+
+    Each `order` of its hidden values is as right.
+    """
     model = onnx.parser.parse_model(
         '<ir_version: 8, opset_import: ["": 17]> net (float[1,3] x) => (float[1,3] y)'
         "{ a = MatMul(x, first)  b = Relu(a)  y = MatMul(b, last) }"
     )
     mix = np.eye(3, dtype=np.float32)[list(order)]
-    model.graph.initializer.extend([onnx.numpy_helper.from_array(mix, "first"), onnx.numpy_helper.from_array(5 * mix.T, "last")])
+    model.graph.initializer.extend(
+        [
+            onnx.numpy_helper.from_array(mix, "first"),
+            onnx.numpy_helper.from_array(5 * mix.T, "last"),
+        ]
+    )
     onnx.save(model, "net.onnx")
     np.savez("net.npz", x=INPUTS, labels=labels, classes=np.array(CLASSES))
     return Path(add_model("net.onnx", ModelOptions(data="net.npz"), ignore_progress).directory)
 
 
 def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
-    return NodeConfig(name=tier, tier=tier, model_dirs=(str(folder),), upstream=upstream, topology=Topology())
+    return NodeConfig(
+        name=tier, tier=tier, model_dirs=(str(folder),), upstream=upstream, topology=Topology()
+    )
 
 
 @pytest.mark.parametrize("behind", ["edge", "cloud"])
 def test_no_reply_is_made_of_two_versions(behind: str) -> None:
-    """A node still runs on the old folder.  Decisions that need it are refused, others are answered, and the status names it."""
+    """A node still runs on the old folder.
+
+    Decisions that need it are refused, others are answered, and the status names it.
+    """
     old = add()
     new = add((1, 2, 0))
     before = load_manifest(old)
@@ -97,19 +112,34 @@ def test_no_reply_is_made_of_two_versions(behind: str) -> None:
             except RequestFailed as exc:
                 reply = exc.response
             needs_old = (p if behind == "edge" else q) < end
-            assert (reply.prediction, reply.outcome.status) == ((None, "peer_lost") if needs_old else ("red", "ok"))
+            assert (reply.prediction, reply.outcome.status) == (
+                (None, "peer_lost") if needs_old else ("red", "ok")
+            )
+
         assert client.infer(INPUTS[:1], deadline_s=30.0).prediction == "red"
         report = session.status()
         models = client._submitter._models
-        stale = replace(models[""], manifest=before)  # as if the client had not noticed a restart of the device
+
+        # As if the client had not noticed a restart of the device.
+        stale = replace(models[""], manifest=before)
         models[""] = stale
         repeated = client.infer(INPUTS[:1], deadline_s=30.0)
         assert (repeated.prediction, repeated.version) == ("red", after.version)
         models[""] = stale
-        assert [outcome.status for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)] == ["ok"]
-        assert session.status().counters["outdated"] == 2  # the device refused both, and the client sent them again
+        assert [
+            outcome.status
+            for outcome in client.repeat(INPUTS[:1], count=1, rate_per_s=100.0, deadline_s=30.0)
+        ] == ["ok"]
+
+        # The device refused both, and the client sent them again.
+        assert session.status().counters["outdated"] == 2
+
     difference = f"has version {before.version} of net, expected {after.version};"
-    assert build_status({"device": report}).problems[0].startswith(f"device does not use the {behind}: it {difference}")
+    assert (
+        build_status({"device": report})
+        .problems[0]
+        .startswith(f"device does not use the {behind}: it {difference}")
+    )
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:
@@ -119,14 +149,20 @@ def test_a_profile_is_only_for_its_version_and_examples() -> None:
     save_profile(profile, path)
     assert choose_profile_path("net", MINE) != path  # it is still of use
     version = load_manifest(add((1, 2, 0))).version
-    with pytest.raises(InvalidProfile, match=f"version {version} in place of {profile.model_version}; measure it again"):
+    with pytest.raises(
+        InvalidProfile,
+        match=f"version {version} in place of {profile.model_version}; measure it again",
+    ):
         find_pair(MINE, path=path)
+
     assert load_manifest(add(labels=(LABELS + 1) % 3)).version == profile.model_version
     with pytest.raises(InvalidProfile, match="other results on its examples"):
         find_pair(MINE, path=path)
 
 
-def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     folder = add()
     for source in ("net.onnx", "net.npz"):
         Path(source).unlink()
@@ -147,7 +183,9 @@ def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
     shutil.rmtree(second)
     with pytest.raises(UnknownModel, match="drlctl models build net"):
         ensure_model("net")
-    assert Path(build_model("net", ModelOptions(), ignore_progress).directory) == ensure_model("net")
+    assert Path(build_model("net", ModelOptions(), ignore_progress).directory) == ensure_model(
+        "net"
+    )
 
 
 def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere) -> None:
@@ -156,7 +194,9 @@ def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere)
     shutil.copytree(folder, "copy")
     add((1, 2, 0))
     assert run_here("models", "remove", "net", cwd=tmp_path).returncode == 0
-    assert not [path for path in get_models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"]
+    assert not [
+        path for path in get_models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"
+    ]
     assert "net" not in list_names()
 
     Path("copy/extra.py").write_text("")
@@ -183,7 +223,9 @@ def test_a_copy_of_a_zoo_model_replaces_the_own_build() -> None:
 
 
 def rewritten(old: str, new: str) -> Callable[[Path], object]:
-    return lambda folder: (folder / MANIFEST_NAME).write_text((folder / MANIFEST_NAME).read_text().replace(old, new))
+    return lambda folder: (folder / MANIFEST_NAME).write_text(
+        (folder / MANIFEST_NAME).read_text().replace(old, new)
+    )
 
 
 def flip_bytes(folder: Path) -> None:

@@ -17,18 +17,27 @@ from drlctl.runtime.profiling.profile import load_profile, save_profile
 from tests.envs.profiles import make_profile
 
 
-def with_few_test_images(spec: ModelSpec, limit: int) -> tuple[tuple[str, ...], dict[str, Examples]]:
+def with_few_test_images(
+    spec: ModelSpec, limit: int
+) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """Like `examples_of`, with only as many images to attack as are shown."""
     classes, splits = examples_of(spec, limit)
     test = splits["test"]
-    return classes, splits | {"test": Examples(images=test.array[:NUM_SHOWN], labels=test.labels[:NUM_SHOWN])}
+    return classes, splits | {
+        "test": Examples(images=test.array[:NUM_SHOWN], labels=test.labels[:NUM_SHOWN])
+    }
 
 
 @pytest.mark.long
-def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The profile gets a reconstruction error for each cut and variant, and an image is written for each variant."""
+def test_a_profile_gets_reconstruction_errors(
+    digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The profile gets a reconstruction error for each cut and variant, and an image is written for
+    each variant.
+    """
     monkeypatch.setattr(privacy, "examples_of", with_few_test_images)
-    monkeypatch.setattr("drlctl.runtime.models.privacy.reconstruction.MAX_NEIGHBOURS", 0)  # large systems of equations take seconds
+    # Large systems of equations take seconds.
+    monkeypatch.setattr("drlctl.runtime.models.privacy.reconstruction.MAX_NEIGHBOURS", 0)
     phases: list[str] = []
     hasty = AttackSpec(epochs=1, batch_size=16, max_images=32, width=2)
     attacked = attack_model(digits_model, lambda text, share: phases.append(text), hasty)
@@ -37,10 +46,14 @@ def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path
         assert len(variant.reconstruction_nmse) == 8
         assert variant.reconstruction_nmse[0] == 0.0
         assert all(error > 0 for error in variant.reconstruction_nmse[1:])
+
     assert len(attacked.format_rows()) == 16
     assert phases[-1] == "attacking cut 7 of int8"
     images = attacked.save_images(tmp_path / "profile.json")
-    assert [path.name for path in images] == ["profile-reconstructed-fp32.png", "profile-reconstructed-int8.png"]
+    assert [path.name for path in images] == [
+        "profile-reconstructed-fp32.png",
+        "profile-reconstructed-int8.png",
+    ]
     for path in images:
         with Image.open(path) as image:
             assert image.width > 100 * NUM_SHOWN

@@ -45,12 +45,15 @@ def restarts(unsteady: Unsteady) -> Restarter:
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_pauses_grow(unsteady: Unsteady, restarts: Restarter, fails: bool) -> None:
-    """The first restart is immediate, whether the process ends soon after its start or does not start."""
+    """The first restart is immediate, whether the process ends soon after its start or does not
+    start.
+    """
     unsteady.fails = fails
     while len(unsteady.starts_at_s) < 10:
         unsteady.alive = False
         restarts.check()
         unsteady.now_s += 0.5
+
     starts = unsteady.starts_at_s
     pauses_s = [after - before for before, after in itertools.pairwise(starts)]
     assert starts[0] == 0.0
@@ -65,6 +68,7 @@ def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Res
         unsteady.alive = False
         restarts.check()
         unsteady.now_s += 10.0
+
     unsteady.alive = False
     restarts.check()
     unsteady.now_s += LONGEST_PAUSE_S
@@ -77,9 +81,15 @@ def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Res
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_a_known_node_starts_before_the_site_is_prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removed: bool) -> None:
+def test_a_known_node_starts_before_the_site_is_prepared(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removed: bool
+) -> None:
     code = """import os, sys; open(sys.argv[1], "x").write(str(os.getpid())); print('{"ready": true}', flush=True); sys.stdin.read()"""
-    monkeypatch.setattr(services.Unit, "command", property(lambda unit: [sys.executable, "-c", code, str(tmp_path / unit.name)]))
+    monkeypatch.setattr(
+        services.Unit,
+        "command",
+        property(lambda unit: [sys.executable, "-c", code, str(tmp_path / unit.name)]),
+    )
     monkeypatch.setattr(services, "HEAD_START_S", 60.0)
     node = services.make_node_unit(tmp_path)
     units = [services.make_controller_unit(tmp_path), *[node] * (not is_removed)]
@@ -89,7 +99,11 @@ def test_a_known_node_starts_before_the_site_is_prepared(tmp_path: Path, monkeyp
         return units
 
     running: list[str] = []
-    find = (path.name for path in (tmp_path / "controller", tmp_path / "node") if psutil.pid_exists(int(path.read_text())))
+    find = (
+        path.name
+        for path in (tmp_path / "controller", tmp_path / "node")
+        if psutil.pid_exists(int(path.read_text()))
+    )
     monkeypatch.setattr(services, "keep_running", lambda *_: running.extend(find))
     services.run_units(prepare, lambda: None, node)
     assert running == [unit.name for unit in units]

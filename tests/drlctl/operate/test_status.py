@@ -13,7 +13,14 @@ from drlctl.runtime.messages import ControllerReport, Decision, StatusReport
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.transport.sockets import Context
 from tests.drlctl.processes import DaemonProcess
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    make_node,
+    submit,
+)
 
 CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})
 
@@ -38,7 +45,15 @@ def screen(status: SystemStatus) -> str:
 def test_the_screen_of_a_working_system_fits() -> None:
     """On 80 columns, without a column left out."""
     nodes = {"device": device_after(*[decision((3, 3))] * 3), "edge": make_node().status(0, 0.7)}
-    text = screen(build_status({**nodes, "cloud": make_node("cloud", upstream=False).status(0, 0.7), "controller": CONTROLLER}))
+    text = screen(
+        build_status(
+            {
+                **nodes,
+                "cloud": make_node("cloud", upstream=False).status(0, 0.7),
+                "controller": CONTROLLER,
+            }
+        )
+    )
     lines = text.splitlines()
     assert lines[0] == "everything works"
     assert max(map(len, lines)) <= 80
@@ -54,7 +69,9 @@ def test_it_says_first_what_is_down() -> None:
     """Processes that do not answer, and links on which nothing arrives."""
     edge = make_node()
     edge.node.peers.up.mark_lost("test")  # type: ignore[union-attr]
-    status = build_status({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not respond")})
+    status = build_status(
+        {"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not respond")}
+    )
     assert [text.partition(";")[0] for text in status.problems] == [
         "cloud is DOWN: tcp://127.0.0.1:7 does not respond",
         "edge does not reach the cloud",
@@ -64,7 +81,9 @@ def test_it_says_first_what_is_down() -> None:
 
 def test_a_device_tells_about_the_upstream_nodes() -> None:
     """So its address is enough to see their queues."""
-    rows = [line.split() for line in screen(build_status({"tcp://device": device_after()})).splitlines()]
+    rows = [
+        line.split() for line in screen(build_status({"tcp://device": device_after()})).splitlines()
+    ]
     assert ["edge", "up", "2", "250", "ms"] in [row[:5] for row in rows]
     assert ["device", "to", "edge", "up"] in [row[:4] for row in rows]
 
@@ -72,12 +91,20 @@ def test_a_device_tells_about_the_upstream_nodes() -> None:
 def test_recent_requests() -> None:
     """Only those since the earlier status count, and all of them after a restart."""
     one, three = device_after(decision((3, 3))), device_after(*[decision((3, 3))] * 3)
-    (node,) = subtract_status(build_status({"device": three}), build_status({"device": one})).nodes.values()
+    (node,) = subtract_status(
+        build_status({"device": three}), build_status({"device": one})
+    ).nodes.values()
     assert node.counters["results"] == 2
     assert [(counted.status, counted.num_requests) for counted in node.decisions] == [("ok", 2)]
     assert node.latencies is not None
     assert sum(node.latencies.numbers) == 2
-    restarted = build_status({"device": StatusReport(**{name: getattr(three, name) for name in three.__struct_fields__} | {"pid": 2})})
+    restarted = build_status(
+        {
+            "device": StatusReport(
+                **{name: getattr(three, name) for name in three.__struct_fields__} | {"pid": 2}
+            )
+        }
+    )
     assert subtract_status(restarted, build_status({"device": one})) == restarted
     with_same_pid = build_status({"device": one})
     assert subtract_status(with_same_pid, build_status({"device": three})) == with_same_pid
@@ -93,6 +120,7 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
             status = questions.ask()
         finally:
             questions.close()
+
     report = status.processes["controller"]
     assert isinstance(report, ControllerReport)
     assert report.pid == running.process.pid
@@ -102,6 +130,9 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
 
 def test_other_versions_of_a_model_are_problems() -> None:
     """Of a further edge."""
-    device = replace(make_device().status(0, 0.7), routes=(RouteReport(edge="far", state="has another version of tiny"),))
+    device = replace(
+        make_device().status(0, 0.7),
+        routes=(RouteReport(edge="far", state="has another version of tiny"),),
+    )
     (problem,) = build_status({"device": device, "controller": CONTROLLER}).problems
     assert problem.startswith("device does not use far, which has another version of tiny;")

@@ -1,4 +1,4 @@
-"""What only `drlctl up` does.  tests/drlctl/site/test_both_ways.py has what it shares with any site."""
+"""What only `drlctl up` does. tests/drlctl/site/test_both_ways.py has what it shares with any site."""
 
 from __future__ import annotations
 
@@ -37,28 +37,53 @@ def test_commands_mean_the_site_of_up_unless_the_lasting_one_runs(tmp_path: Path
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(bundle_path: Path, tmp_path: Path, run_here: RunHere) -> None:
-    fleet = ("--set", "topology.num_edges=2", "--set", 'topology.devices={a={edges=["edge-1"]},b={edges=["edge"]}}')
+def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(
+    bundle_path: Path, tmp_path: Path, run_here: RunHere
+) -> None:
+    fleet = (
+        "--set",
+        "topology.num_edges=2",
+        "--set",
+        'topology.devices={a={edges=["edge-1"]},b={edges=["edge"]}}',
+    )
     with up(tmp_path, "--bundle", bundle_path, *fleet) as running, Client() as client:
-        assert (running.ready["scenario"], client.infer(SEVEN, deadline_s=30).emulated) == ("congested", True)
+        assert (running.ready["scenario"], client.infer(SEVEN, deadline_s=30).emulated) == (
+            "congested",
+            True,
+        )
         processes = json.loads(run_here("status", "--json", cwd=tmp_path).stdout)["processes"]
         for device, edge in (("a", "edge-1"), ("b", "edge")):
-            assert processes[device]["policy"]["digests"] == {"digits-cnn": load_bundle(bundle_path).manifest.digest}
-            assert [one["address"] for one in processes[device]["edges"]] == [running.ready["addresses"][edge]]
+            assert processes[device]["policy"]["digests"] == {
+                "digits-cnn": load_bundle(bundle_path).manifest.digest
+            }
+            assert [one["address"] for one in processes[device]["edges"]] == [
+                running.ready["addresses"][edge]
+            ]
+
         again = run_here("up", cwd=tmp_path)
         assert (again.returncode, "runs already" in again.stderr) == (78, True)
         running.process.send_signal(signal.SIGINT)
         assert running.process.wait(START_LIMIT_S) == 0
+
     assert all(map(has_ended, running.children.values()))
     assert not Path(running.ready["site"]).exists()
 
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, run_here: RunHere) -> None:
-    with up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running, Client() as client:
+def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(
+    tmp_path: Path, run_here: RunHere
+) -> None:
+    with (
+        up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running,
+        Client() as client,
+    ):
         reply = client.infer(SEVEN, deadline_s=30)
-        assert (reply.computed_on, reply.outcome.decided_by, reply.emulated) == ("cloud", "policy", False)
+        assert (reply.computed_on, reply.outcome.decided_by, reply.emulated) == (
+            "cloud",
+            "policy",
+            False,
+        )
         running.process.kill()
         until(lambda: all(map(has_ended, running.children.values())), START_LIMIT_S)
         alone = run_here("infer", str(SEVEN), cwd=tmp_path)
@@ -70,7 +95,17 @@ def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, 
 def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("raise RuntimeError('out of order')")
     with use_home(tmp_path):
-        done = run_cli("up", "--policy", "broken.py:Rule", "--set", NO_IMAGE_CODECS, "--logs", "logs", cwd=tmp_path, timeout_s=200)
+        done = run_cli(
+            "up",
+            "--policy",
+            "broken.py:Rule",
+            "--set",
+            NO_IMAGE_CODECS,
+            "--logs",
+            "logs",
+            cwd=tmp_path,
+            timeout_s=200,
+        )
     assert (done.returncode != 0, "out of order" in done.stderr) == (True, True), done.stderr
 
 

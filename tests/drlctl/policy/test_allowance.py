@@ -1,4 +1,6 @@
-"""The owner's allowance for losses binds policies, fallbacks and hedges, and a site follows a change of it."""
+"""The owner's allowance for losses binds policies, fallbacks and hedges, and a site follows a
+change of it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,13 @@ from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
 from drlctl.policy.pretrained import make_general_policy, pack_pretrained_bundle
-from drlctl.runtime.artifacts.losses import Allowance, Evidence, estimate_agreement, find_techniques, name_choice
+from drlctl.runtime.artifacts.losses import (
+    Allowance,
+    Evidence,
+    estimate_agreement,
+    find_techniques,
+    name_choice,
+)
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
@@ -35,13 +43,25 @@ from tests.runtime.protocol_helpers import (
     tiny_manifest,
 )
 
-FULL = replace(tiny_manifest().variants["fp32"], accuracy=dict.fromkeys(("validation", "test"), (0.5, 1.0)))
-EVIDENCE = Evidence(techniques=("int8",), num_examples=600, num_changed=0, saved_time=0.9, saved_traffic=0)
-OWN = replace(tiny_manifest(), variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)}, evidence={"int8": EVIDENCE})
+FULL = replace(
+    tiny_manifest().variants["fp32"], accuracy=dict.fromkeys(("validation", "test"), (0.5, 1.0))
+)
+EVIDENCE = Evidence(
+    techniques=("int8",), num_examples=600, num_changed=0, saved_time=0.9, saved_traffic=0
+)
+OWN = replace(
+    tiny_manifest(),
+    variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)},
+    evidence={"int8": EVIDENCE},
+)
 """A user's model whose int8 is tempting: ten times as fast, and as accurate."""
 EXACT = decision((3, 3))
 INT8 = replace(EXACT, variant="int8")
-ALLOWED_VARIANTS = [(Allowance(), "fp32"), (Allowance(degrades=False), "fp32"), (Allowance(techniques=("int8",)), "int8")]
+ALLOWED_VARIANTS = [
+    (Allowance(), "fp32"),
+    (Allowance(degrades=False), "fp32"),
+    (Allowance(techniques=("int8",)), "int8"),
+]
 
 
 def scenario_of(settings: list[str]) -> Scenario:
@@ -78,7 +98,9 @@ def test_only_a_shipped_model_is_lossy_by_default() -> None:
 
 
 def test_a_shipped_scenario_allows_no_loss_for_a_users_model() -> None:
-    decisions = list_allowed_decisions(build_manifest_profile(OWN), load_scenario("congested").replace_model("tiny"))
+    decisions = list_allowed_decisions(
+        build_manifest_profile(OWN), load_scenario("congested").replace_model("tiny")
+    )
     assert {(each.variant, each.exit) for each in decisions} == {("fp32", 1)}
 
 
@@ -99,11 +121,18 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
-def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
+def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(
+    allowance: Allowance, variant: str
+) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = pack_pretrained_bundle(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']))
+    bundle = pack_pretrained_bundle(
+        build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]'])
+    )
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
-    for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
+    for policy in (
+        RunningPolicy(ModelPolicy(bundle)),
+        loader.load("", bundle.files, OWN, 2.0, allowance),
+    ):
         device = start_device(allowance, policy=policy, upstream=False)
         (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
         assert run.variant == variant
@@ -112,7 +141,12 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
 
 @pytest.mark.parametrize(
     "setting",
-    ['lossy.always=["int9"]', 'lossy.always=["int8-169"]', "lossy.max_share=0.5", "goals.changed_answers=0.05"],
+    [
+        'lossy.always=["int9"]',
+        'lossy.always=["int8-169"]',
+        "lossy.max_share=0.5",
+        "goals.changed_answers=0.05",
+    ],
 )
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
@@ -123,9 +157,14 @@ def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> Non
     ("settings", "is_allowed"),
     [([], False), (['lossy.always=["confident-exits"]'], True)],
 )
-def test_the_switch_for_confident_exits_allows_only_those(settings: list[str], is_allowed: bool) -> None:
+def test_the_switch_for_confident_exits_allows_only_those(
+    settings: list[str], is_allowed: bool
+) -> None:
     profile = build_manifest_profile(OWN)
-    variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
+    variants = {
+        name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50))
+        for name, info in profile.variants.items()
+    }
     evidence = dict.fromkeys(("exit 0", "exits 0-1"), EVIDENCE)
     decisions = pack_pretrained_bundle(
         replace(profile, variants=variants, evidence=evidence), scenario_of(settings)
@@ -134,44 +173,78 @@ def test_the_switch_for_confident_exits_allows_only_those(settings: list[str], i
     assert {each.exit for each in decisions} == {1}
 
 
-def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    pack_pretrained_bundle(build_manifest_profile(OWN), scenario_of(['lossy.always=["int8", "pruned"]']))
+def test_a_named_technique_that_the_model_lacks_is_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    pack_pretrained_bundle(
+        build_manifest_profile(OWN), scenario_of(['lossy.always=["int8", "pruned"]'])
+    )
     (warning,) = caplog.messages
     assert "'pruned'" in warning
 
 
 def test_no_frame_is_skipped_and_no_response_reused_by_default() -> None:
     topology = scenario_of([]).topology
-    assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (None, None, None)
+    assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (
+        None,
+        None,
+        None,
+    )
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("digits_model")
-def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     releases = ReleaseFolder(tmp_path)
     changes = [("lossy.under_pressure=[]", {"fp32"}), ('lossy.always=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
-        done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting])
+        done = CliRunner().invoke(
+            app,
+            ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting],
+        )
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release
-        decisions = releases.policy(release, release.models[0].model).bundle.manifest.cost_model.decisions
-        assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
-    assert SiteConfigurator.read_limits(read_site_config(tmp_path)).allowance == Allowance(False, ("int8",))
+        decisions = releases.policy(
+            release, release.models[0].model
+        ).bundle.manifest.cost_model.decisions
+        assert {(each.variant, each.exit, each.codec) for each in decisions} == {
+            (name, 2, "identity") for name in variants
+        }
+
+    assert SiteConfigurator.read_limits(read_site_config(tmp_path)).allowance == Allowance(
+        False, ("int8",)
+    )
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
-    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']), "greedy")
-    policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
+    wide = make_general_policy(
+        build_manifest_profile(OWN),
+        load_scenario("local", settings=['lossy.always=["all"]']),
+        "greedy",
+    )
+    policy = PolicyLoader(NodeConfig(name="device", tier="device")).load(
+        "greedy", pack_policy(wide)[1], OWN, 2.0, allowance
+    )
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
     assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)
 
 
 @pytest.mark.parametrize(("num_changed", "agreement"), [(1, 0.945), (20, 0.795)])
-def test_a_combination_counts_as_no_better_than_its_parts(num_changed: int, agreement: float) -> None:
+def test_a_combination_counts_as_no_better_than_its_parts(
+    num_changed: int, agreement: float
+) -> None:
     measured = replace(EVIDENCE, num_examples=99)
-    model = replace(OWN, evidence={"int8": replace(measured, num_changed=5), "int8, jpeg75": replace(measured, num_changed=num_changed)})
+    model = replace(
+        OWN,
+        evidence={
+            "int8": replace(measured, num_changed=5),
+            "int8, jpeg75": replace(measured, num_changed=num_changed),
+        },
+    )
     assert estimate_agreement(model, replace(INT8, codec="jpeg75")) == pytest.approx(agreement)

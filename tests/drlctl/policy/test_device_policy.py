@@ -1,4 +1,6 @@
-"""Tests of a bundle on a device: what it decides, when the fallback does, and which ones the device accepts."""
+"""Tests of a bundle on a device: what it decides, when the fallback does, and which ones the device
+accepts.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
-MANIFEST = replace(tiny_manifest(), model="digits-cnn", num_stages=7, exit_ends=make_cost_model().exit_ends)
+MANIFEST = replace(
+    tiny_manifest(), model="digits-cnn", num_stages=7, exit_ends=make_cost_model().exit_ends
+)
 DEVICE = NodeConfig(name="device", tier="device")
 
 
@@ -38,7 +42,9 @@ def test_the_device_decides_as_the_bundle_does() -> None:
     for rate in (1e3, 1e5, 1e7):
         seen = make_observation(uplink__rate_bytes_per_s=rate)
         assert policy.decide(seen)[:2] == (BundlePolicy(bundle).decide(seen), "policy")
-    assert loader.load("", bundle.files, MANIFEST, 3.0) is policy, "a later release with the same policy keeps its state"
+    assert loader.load("", bundle.files, MANIFEST, 3.0) is policy, (
+        "a later release with the same policy keeps its state"
+    )
     assert loader.load("", bundle.files, MANIFEST, 2.0) is not policy
 
 
@@ -48,8 +54,18 @@ def test_damaged_policies_and_those_of_other_models_are_refused() -> None:
         ("", good[:1], "files of a policy, got 1"),
         ("", good._replace(weights=good.weights[:-1]), "corrupt"),
         ("greedy", [*good, b"[]"], "no cost model"),
-        ("", pack_bundle(make_bundle(cost_model=make_cost_model("other"))).files, "for model 'other'"),
-        ("", pack_bundle(make_bundle(cost_model=replace(make_cost_model(), model_version="old"))).files, "for version old"),
+        (
+            "",
+            pack_bundle(make_bundle(cost_model=make_cost_model("other"))).files,
+            "for model 'other'",
+        ),
+        (
+            "",
+            pack_bundle(
+                make_bundle(cost_model=replace(make_cost_model(), model_version="old"))
+            ).files,
+            "for version old",
+        ),
     ):
         with pytest.raises(InvalidBundle, match=reason):
             PolicyLoader(DEVICE).load(policy_spec, files, MANIFEST, 2.0)
@@ -70,11 +86,16 @@ def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
 
 def test_the_policy_decides_with_old_reports() -> None:
     """Behind a full buffer all reports are old, and the policy has learned that in varied episodes."""
-    assert start(make_bundle()).decide(make_observation(edge__age_s=3.0, cloud__age_s=3.0)).reason == "policy"
+    assert (
+        start(make_bundle()).decide(make_observation(edge__age_s=3.0, cloud__age_s=3.0)).reason
+        == "policy"
+    )
 
 
 def test_without_the_upstream_tiers_the_policy_decides_for_the_device() -> None:
-    observation = make_observation(edge__age_s=1e3, edge__reachable=False, cloud__age_s=1e3, cloud__reachable=False)
+    observation = make_observation(
+        edge__age_s=1e3, edge__reachable=False, cloud__age_s=1e3, cloud__reachable=False
+    )
     decision, reason, _ = start(make_bundle()).decide(observation)
     cost_model = make_cost_model()
     assert (reason, cost_model.uplink_bytes[cost_model.find(decision)]) == ("policy", 0)
@@ -89,15 +110,28 @@ def test_the_fallback_decides_if_scores_are_not_finite(value: float) -> None:
 
 def test_a_policy_needs_a_decision_for_the_device_alone() -> None:
     cost_model = make_cost_model()
-    leaves = [decision for decision, num_bytes in zip(cost_model.decisions, cost_model.uplink_bytes, strict=True) if num_bytes > 0]
+    leaves = [
+        decision
+        for decision, num_bytes in zip(cost_model.decisions, cost_model.uplink_bytes, strict=True)
+        if num_bytes > 0
+    ]
     with pytest.raises(InvalidProfile, match="if the edge is down"):
         start(make_bundle(cost_model=cost_model.restrict(leaves)))
 
 
 _amount = st.floats(min_value=0.0, allow_nan=False, allow_infinity=False)
 _count = st.integers(min_value=-(2**63), max_value=2**64 - 1)
-_node = st.builds(NodeView, backlog_s=_amount, num_waiting=_count, num_own=_count, age_s=_amount, reachable=st.booleans())
-_link = st.builds(LinkView, rate_bytes_per_s=_amount, delay_s=_amount, outstanding_bytes=_amount, age_s=_amount)
+_node = st.builds(
+    NodeView,
+    backlog_s=_amount,
+    num_waiting=_count,
+    num_own=_count,
+    age_s=_amount,
+    reachable=st.booleans(),
+)
+_link = st.builds(
+    LinkView, rate_bytes_per_s=_amount, delay_s=_amount, outstanding_bytes=_amount, age_s=_amount
+)
 _real = st.floats(allow_nan=False, allow_infinity=False)
 _job = st.builds(
     JobView,
@@ -128,14 +162,21 @@ _observation = st.builds(
 @lru_cache
 def start_both() -> tuple[RunningPolicy, ...]:
     """Policies without and with tau."""
-    return tuple(start(make_bundle(cost_model=each)) for each in (make_cost_model(), replace(make_cost_model(), job=TRAITS)))
+    return tuple(
+        start(make_bundle(cost_model=each))
+        for each in (make_cost_model(), replace(make_cost_model(), job=TRAITS))
+    )
 
 
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(observation=_observation)
-def test_every_observation_gets_a_decision_of_the_action_set_or_none(observation: Observation) -> None:
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(observation), type=Observation) == observation
+def test_every_observation_gets_a_decision_of_the_action_set_or_none(
+    observation: Observation,
+) -> None:
+    assert (
+        msgspec.msgpack.decode(msgspec.msgpack.encode(observation), type=Observation) == observation
+    )
     for policy in start_both():
         decision = policy.decide(observation).decision
         assert decision is None or decision.to_candidate() in make_cost_model()

@@ -25,6 +25,8 @@ def cost_model(tmp_path: Path) -> Path:
 def test_a_cost_model_of_another_model_is_refused(cost_model: Path, digits_model: Path) -> None:
     """A node does not start with a cost model of another model, and the error names both."""
     assert callable(load_fallback(cost_model, "other"))
-    config = NodeConfig(name="device", tier="device", model_dirs=(str(digits_model),), cost_model=str(cost_model))
+    config = NodeConfig(
+        name="device", tier="device", model_dirs=(str(digits_model),), cost_model=str(cost_model)
+    )
     with pytest.raises(InvalidProfile, match=r"'other'.*'digits-cnn'"):
         serve(config)

@@ -1,4 +1,6 @@
-"""Tests of a device with goals and a real policy: audits, budgets, and the traffic of its heartbeats."""
+"""Tests of a device with goals and a real policy: audits, budgets, and the traffic of its
+heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,15 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.core.device.test_idle import run
-from tests.runtime.protocol_helpers import computed, decision, make_device, make_spec, runs, sent, submit
+from tests.runtime.protocol_helpers import (
+    computed,
+    decision,
+    make_device,
+    make_spec,
+    runs,
+    sent,
+    submit,
+)
 
 AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")
 TIGHT_S = 0.02
@@ -40,17 +50,25 @@ class Camera:
 
     def __init__(self, *settings: str, **options: Any) -> None:
         scenario = scenario_of(list(settings))
-        limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.device_goals)
+        limits = RequestLimits(
+            0.0, scenario.workload.max_similarity, scenario.allowance, scenario.device_goals
+        )
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
-        policy = RunningPolicy(ModelPolicy(pack_pretrained_bundle(build_manifest_profile(OWN), without_privacy)))
-        self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)
+        policy = RunningPolicy(
+            ModelPolicy(pack_pretrained_bundle(build_manifest_profile(OWN), without_privacy))
+        )
+        self.device = make_device(
+            manifest=OWN, limits=limits, policy=policy, controller=True, **options
+        )
         self.auditor = self.device.node.get_feature(Auditor)
         self.auditor.random.seed(0)
         self.messages = Counter[type]()
         self.ids = itertools.count()
         self.now_s = 1.0
 
-    def ask(self, number: int, int8: Callable[[int], int] = int, gap_s: float = 0.1, **fields: Any) -> list[Outcome]:
+    def ask(
+        self, number: int, int8: Callable[[int], int] = int, gap_s: float = 0.1, **fields: Any
+    ) -> list[Outcome]:
         outcomes = []
         for request_id in itertools.islice(self.ids, number):
             out = self.device.handle(submit(request_id, self.now_s, **fields))
@@ -60,10 +78,13 @@ class Camera:
                 out = self.compute(out, request_id % 3, int8)
             self.messages.update(map(type, run(self.device, self.now_s, self.now_s + gap_s)))
             self.now_s += gap_s
+
         assert not self.device.node.counters["faults"]
         return outcomes
 
-    def compute(self, out: list[Instruction], shown: int = 0, int8: Callable[[int], int] = int) -> list[Instruction]:
+    def compute(
+        self, out: list[Instruction], shown: int = 0, int8: Callable[[int], int] = int
+    ) -> list[Instruction]:
         for job in runs(out):
             response, took_s = (int8(shown), 0.004) if job.variant == "int8" else (shown, 0.031)
             self.now_s += took_s
@@ -91,15 +112,21 @@ def variants(outcomes: list[Outcome]) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_privacy_limit() -> None:
+def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_privacy_limit() -> (
+    None
+):
     camera = Camera(*AUDITED)
-    camera.auditor.random.random = lambda: 1.0  # only urgent audits, as on a device that is never idle
+    # Only urgent audits, as on a device that is never idle.
+    camera.auditor.random.random = lambda: 1.0
     assert variants(camera.ask(80, deadline_s=TIGHT_S)) == {"int8"}
     assert (camera.goal.state, camera.device.node.counters["audits"]) == ("met", 2)
     outcomes = camera.ask(80, mistake, deadline_s=TIGHT_S)
     assert sum(bool(each.losses) for each in outcomes) == 40 + 11 + 3
     assert camera.goal.state == "at risk"
-    assert "int8 of tiny is withdrawn, and had an agreement of 29% in 7 audits" in camera.goal.describe("camera")
+    assert (
+        "int8 of tiny is withdrawn, and had an agreement of 29% in 7 audits"
+        in camera.goal.describe("camera")
+    )
     assert not camera.messages[Work]
     for pause_s in (0.0, WITHDRAWN_S):
         camera.now_s += pause_s
@@ -110,12 +137,16 @@ def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_pr
 def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
     manifest = replace(OWN, evidence={"int8": EVIDENCE, "jpeg75": EVIDENCE})
     allowance = Allowance(degrades=True, withdrawn=frozenset(["int8"]))
-    assert [allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)] == [False, True]
+    assert [
+        allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)
+    ] == [False, True]
 
 
 def test_an_urgent_audit_on_a_busy_device_waits_for_a_gap_but_not_for_ever() -> None:
     camera = Camera(*AUDITED)
-    camera.auditor._device = Mock(requests={0: "unfinished"}, own_requests=camera.device.own_requests)
+    camera.auditor._device = Mock(
+        requests={0: "unfinished"}, own_requests=camera.device.own_requests
+    )
     for number, num_audits in ((URGENT_AFTER + MAX_DELAY - 1, 0), (1, 1)):
         camera.ask(number, deadline_s=TIGHT_S)
         assert camera.device.node.counters["audits"] == num_audits
@@ -124,14 +155,20 @@ def test_an_urgent_audit_on_a_busy_device_waits_for_a_gap_but_not_for_ever() -> 
 def test_an_audit_gives_way_to_a_request() -> None:
     camera = Camera(*AUDITED)
     camera.auditor.random.random = lambda: 0.0
-    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
+    (audit,) = runs(
+        camera.compute(
+            camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))
+        )
+    )
     assert CancelRun in map(type, camera.device.handle(submit(99, camera.now_s)))
     stopped = replace(computed(audit.request_id, camera.now_s, camera.now_s, []), error="cancelled")
     assert [job.request_id for job in runs(camera.device.handle(stopped))] == [99]
 
 
 @pytest.mark.parametrize("expected", [0.4, 0.7, 0.99])
-def test_a_choice_is_withdrawn_if_its_agreement_collapses_and_seldom_otherwise(expected: float) -> None:
+def test_a_choice_is_withdrawn_if_its_agreement_collapses_and_seldom_otherwise(
+    expected: float,
+) -> None:
     rng = np.random.default_rng(0)
 
     def is_withdrawn(agreement: float) -> bool:
@@ -147,7 +184,10 @@ def test_a_choice_is_withdrawn_if_its_agreement_collapses_and_seldom_otherwise(e
 def test_a_device_without_energy_refuses_requests_until_it_has_some_again() -> None:
     camera = Camera("workload.max_similarity=0", "goals.energy_joules=10", "goals.period_s=100")
     last = camera.ask(30, gap_s=0.001)[-1]
-    assert (last.status, last.message) == ("overload", "the device has used up goals.energy_joules for now")
+    assert (last.status, last.message) == (
+        "overload",
+        "the device has used up goals.energy_joules for now",
+    )
     assert camera.ask(2, gap_s=5)[-1].status == "ok"
 
 
@@ -160,8 +200,13 @@ def test_without_traffic_nothing_is_offloaded_whoever_decides() -> None:
     assert {outcome.decision.cuts for outcome in camera.ask(5)} == {(3, 3)}
 
 
-@pytest.mark.parametrize(("setting", "gap_s", "most"), [("goals.in_time=0.9", 10.0, 50), ("goals.traffic_bytes=2e9", 1.0, 13)])
-def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str, gap_s: float, most: int) -> None:
+@pytest.mark.parametrize(
+    ("setting", "gap_s", "most"),
+    [("goals.in_time=0.9", 10.0, 50), ("goals.traffic_bytes=2e9", 1.0, 13)],
+)
+def test_heartbeats_and_reports_follow_the_requests_and_the_budget(
+    setting: str, gap_s: float, most: int
+) -> None:
     """In ten minutes, a busy device without a budget sends 6,000 pings and 600 reports."""
     camera = Camera("workload.max_similarity=0", setting)
     camera.ask(5, gap_s=gap_s)
@@ -181,13 +226,21 @@ def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None
     camera.ask(6)
     confidence_error = np.e**2 / (np.e**2 + 2) - np.e / (np.e + 2)
     assert camera.goal.value == 0.4
-    assert camera.goal.audits == (AuditView("tiny", "int8", 4, 0.75, pytest.approx(confidence_error), is_withdrawn=False),)
+    assert camera.goal.audits == (
+        AuditView("tiny", "int8", 4, 0.75, pytest.approx(confidence_error), is_withdrawn=False),
+    )
 
 
 def test_every_example_of_a_batch_can_be_audited() -> None:
     batch = pack([np.zeros((3, *OWN.input.shape[1:]), OWN.input.dtype)])
     requests = [
-        SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False, omitted=(), payload=batch)
+        SimpleNamespace(
+            request_id=number,
+            hosted=SimpleNamespace(manifest=OWN),
+            wants_objects=False,
+            omitted=(),
+            payload=batch,
+        )
         for number in range(3)
     ]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
@@ -195,7 +248,9 @@ def test_every_example_of_a_batch_can_be_audited() -> None:
 
 
 def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
-    camera = Camera("workload.max_similarity=0", "goals.energy_joules=1e7", radio_power=RADIOS["lte"])
+    camera = Camera(
+        "workload.max_similarity=0", "goals.energy_joules=1e7", radio_power=RADIOS["lte"]
+    )
     (first,) = camera.ask(1, gap_s=600)
     balance = camera.device.ledger.balance
     idle_joules = balance.energy.spent.total - first.energy_joules
@@ -209,7 +264,11 @@ def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
 def test_a_request_gets_its_own_worker_while_an_audit_goes_on() -> None:
     camera = Camera(*AUDITED, spec=replace(make_spec("device"), cores=2))
     camera.auditor.random.random = lambda: 0.0
-    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
+    (audit,) = runs(
+        camera.compute(
+            camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))
+        )
+    )
     out = camera.device.handle(submit(99, camera.now_s))
     assert CancelRun(audit.worker) not in out
     assert [job.worker for job in runs(out)] == [1 - audit.worker]

@@ -62,18 +62,25 @@ class Own:
 
 @cache
 def pack_files() -> list[bytes]:
-    return pack_policy(make_general_policy(build_manifest_profile(MANIFEST), load_scenario("local"), "any"))[1]
+    return pack_policy(
+        make_general_policy(build_manifest_profile(MANIFEST), load_scenario("local"), "any")
+    )[1]
 
 
 def load(policy_spec: str, *allowed: str) -> RunningPolicy:
     config = NodeConfig(
-        name="d", tier="device", allowed_policies=tuple(map(allow_policy, allowed)), topology=Topology(decision_budget_s=60)
+        name="d",
+        tier="device",
+        allowed_policies=tuple(map(allow_policy, allowed)),
+        topology=Topology(decision_budget_s=60),
     )
     return PolicyLoader(config).load(policy_spec, pack_files(), MANIFEST, 2.0)
 
 
 def report_speeds(policy: RunningPolicy, **slowdowns: float) -> None:
-    nodes = tuple(NodeTelemetry(tier=tier, speeds=speeds(slowdown)) for tier, slowdown in slowdowns.items())
+    nodes = tuple(
+        NodeTelemetry(tier=tier, speeds=speeds(slowdown)) for tier, slowdown in slowdowns.items()
+    )
     policy.read(DeviceReport(name="d", emulated=False, nodes=nodes, links=(), ended=()), 0.0)
 
 
@@ -102,9 +109,17 @@ def test_a_rule_follows_the_speeds(name: str) -> None:
 
 def test_nothing_runs_that_the_operator_has_not_allowed(target: str, tmp_path: Path) -> None:
     released = identify_code(target)
-    for policy_spec in (target, "own.py:Own", "os:abort", f"{tmp_path}/agent.zip", released.replace(":Own", ":Other"), released[:-1] + "x"):
+    for policy_spec in (
+        target,
+        "own.py:Own",
+        "os:abort",
+        f"{tmp_path}/agent.zip",
+        released.replace(":Own", ":Other"),
+        released[:-1] + "x",
+    ):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             load(policy_spec, target)
+
     with pytest.raises(NotAllowed):
         load(released)
     assert not (tmp_path / "own.ran").exists()
@@ -117,7 +132,9 @@ def test_a_class_that_does_not_start_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_tau(target: str) -> None:
+def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_tau(
+    target: str,
+) -> None:
     others = psutil.Process().children()
     policy = load(identify_code(target), target)
     report_speeds(policy, edge=2.0)
@@ -125,6 +142,7 @@ def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_ta
     assert (first.cuts, first.tau, first.route) == ((1, 2), 7, "[] 0.062")
     for request_id in (5, 6):
         policy.observe(request_id, Outcome(request_id=0, status="ok"))
+
     report_speeds(policy, edge=10.0)
     assert policy.decide(SEEN).decision.route == "[5] 0.310"
     del policy
@@ -133,13 +151,19 @@ def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_ta
 
 
 @pytest.mark.slow
-def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(
+    target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     policy = load(identify_code(target), target)
 
     def ask(request_id: int) -> str:
         return policy.decide(replace(SEEN, request_id=request_id)).reason
 
-    assert [ask(one) for one in (FORBIDDEN, NONSENSE, 1)] == ["bad_decision", "no_decision", "policy"]
+    assert [ask(one) for one in (FORBIDDEN, NONSENSE, 1)] == [
+        "bad_decision",
+        "no_decision",
+        "policy",
+    ]
     assert not policy.failure
     assert {ask(CRASH) for _ in range(MAX_FAILED)} == {"no_decision"}
     assert policy.failure == "the policy for tiny fails: KeyError: 'oops'"
@@ -157,7 +181,9 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
 
 def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> None:
     action_set = open_policy("any", pack_files()).bundle.manifest.cost_model
-    policy = _AllowedPolicy("own", named_policies.NamedPolicyProcess(target, action_set, action_set, 60.0))
+    policy = _AllowedPolicy(
+        "own", named_policies.NamedPolicyProcess(target, action_set, action_set, 60.0)
+    )
     with pytest.raises(NoDecision, match="needs the edge"):
         policy.decide(make_observation(model=MANIFEST.model, edge__reachable=False))
     policy.process._budget_s = 0.01
@@ -175,11 +201,17 @@ def test_a_tuned_rule_takes_its_constants_to_the_device() -> None:
     policy = open_policy("any", pack_files())
     action_set = policy.bundle.manifest.cost_model
     busy = replace(SEEN, arrival_rate_per_s=5.0)
-    prices = [QueuePrice(replace(action_set, queue_factors=factors), "queue-price-tuned") for factors in ((1e4, 0, 0), (0, 1e4, 1e4))]
+    prices = [
+        QueuePrice(replace(action_set, queue_factors=factors), "queue-price-tuned")
+        for factors in ((1e4, 0, 0), (0, 1e4, 1e4))
+    ]
     assert prices[0].decide(busy) != prices[1].decide(busy)
     for rule in (*prices, Static("best-fixed", policy.cost_model.decisions[2])):
         assert load(format_tuned(rule)).decide(busy).decision == rule.decide(busy)
-        assert format_tuned(rule) in import_policies([format_tuned(rule)]), "`evaluate --site` finds it"
+        assert format_tuned(rule) in import_policies([format_tuned(rule)]), (
+            "`evaluate --site` finds it"
+        )
+
     for hostile in ("queue-price-tuned [[-1,0,0],null]", "best-fixed /tmp/own.py:Own"):
         with pytest.raises(InvalidInput):
             load(hostile)

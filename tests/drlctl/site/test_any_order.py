@@ -1,4 +1,5 @@
-"""Joins, removals, releases, restores, partitions, power cuts, clock jumps and failing disks in random orders.
+"""Joins, removals, releases, restores, partitions, power cuts, clock jumps and failing disks in
+random orders.
 
 `make soak` tries thousands.
 """
@@ -47,7 +48,9 @@ DESCRIPTIONS = (
 
 
 def measure_freedom(limits: RequestLimits) -> tuple[float, ...]:
-    """What may leave a device, how many replies may change, the traffic of its requests, and whether training may copy examples."""
+    """What may leave a device, how many replies may change, the traffic of its requests, and
+    whether training may copy examples.
+    """
     traffic_bytes = (limits.goals.traffic_bytes or math.inf) if limits.max_similarity else 0.0
     return (
         limits.max_similarity,
@@ -63,14 +66,19 @@ class Story:
     def __init__(self, site: VirtualSite, num_absent: int) -> None:
         self.site = site
         self.draw = site.draw
-        self.members: dict[str, Tier] = {f"absent-{number}": "device" for number in range(num_absent)}
+        self.members: dict[str, Tier] = {
+            f"absent-{number}": "device" for number in range(num_absent)
+        }
         self.removed: set[str] = set()
         self.order = site.release()
         self.may_undo = False
         """Whether the owner has given lost changes up."""
         self.withdrawn: set[str] = set()
         self.unsaved: set[str] = set()
-        """The releases that came into use while the controller could not write.  Health says that it loses them."""
+        """The releases that came into use while the controller could not write.
+
+        Health says that it loses them.
+        """
         self.dropped: dict[str, set[str]] = {}
         """Process -> the removed peers that it has stopped trusting."""
         with edit_members(site.folder) as members:
@@ -83,10 +91,27 @@ class Story:
         self.back_up()
 
     def happen(self) -> None:
-        accidents = [self.toggle_link, self.toggle_power, self.toggle_disk, self.toggle_controller, self.restart, self.damage]
+        accidents = [
+            self.toggle_link,
+            self.toggle_power,
+            self.toggle_disk,
+            self.toggle_controller,
+            self.restart,
+            self.damage,
+        ]
         accidents += [self.cut_power_twice, self.jump_clock]
-        acts = [self.join, self.join, self.remove, self.release, self.release, self.back_up, self.restore]
-        self.draw.choice(accidents if self.site.folder in self.site.full_disks else accidents + acts)()
+        acts = [
+            self.join,
+            self.join,
+            self.remove,
+            self.release,
+            self.release,
+            self.back_up,
+            self.restore,
+        ]
+        self.draw.choice(
+            accidents if self.site.folder in self.site.full_disks else accidents + acts
+        )()
         self.check_limits()
         self.wait(*self.draw.choice([(), (1,), (1, 1, 1), (1, 4, 70)]))
 
@@ -108,18 +133,26 @@ class Story:
             for _ in range(2 if self.site.daemon else 0):
                 unconfirmed = self.site.list_unconfirmed()
                 for machine in self.list_members():
-                    is_named = machine.name in unconfirmed or (machine.tier == "device" and len(unconfirmed) >= 8)
-                    assert is_named or name not in machine.peers, "a removal counts as confirmed too early"
+                    is_named = machine.name in unconfirmed or (
+                        machine.tier == "device" and len(unconfirmed) >= 8
+                    )
+                    assert is_named or name not in machine.peers, (
+                        "a removal counts as confirmed too early"
+                    )
                 self.wait(1)
 
     def release(self) -> None:
-        self.order = self.site.release(self.choose().name if self.draw.random() < 0.3 else "", self.draw.choice(DESCRIPTIONS))
+        self.order = self.site.release(
+            self.choose().name if self.draw.random() < 0.3 else "", self.draw.choice(DESCRIPTIONS)
+        )
         if self.draw.random() < 0.2:
             self.site.unloadable.add(self.order)
 
     def back_up(self) -> None:
         self.backup = (
-            shutil.copytree(self.site.folder, self.site.folder.with_name(f"backup-{next(self.site.ids)}")),
+            shutil.copytree(
+                self.site.folder, self.site.folder.with_name(f"backup-{next(self.site.ids)}")
+            ),
             dict(self.members),
             self.order,
         )
@@ -167,7 +200,9 @@ class Story:
 
     def damage(self) -> None:
         folder = self.draw.choice([self.site, *self.site.machines.values()]).folder
-        self.draw.choice(sorted([*folder.rglob("*.json"), *folder.glob("*.limits")])).write_bytes(b"")
+        self.draw.choice(sorted([*folder.rglob("*.json"), *folder.glob("*.limits")])).write_bytes(
+            b""
+        )
 
     # ------------------------------------------------------------ what must hold
 
@@ -175,19 +210,31 @@ class Story:
         return [machine for name, machine in self.site.machines.items() if name in self.members]
 
     def expect_peers(self, machine: VirtualMachine) -> set[str]:
-        return {name for name, tier in self.members.items() if tier in TRUSTS[machine.tier]} - {machine.name}
+        return {name for name, tier in self.members.items() if tier in TRUSTS[machine.tier]} - {
+            machine.name
+        }
 
     def check_limits(self) -> None:
         for machine in self.site.machines.values():
-            pairs = zip(measure_freedom(machine.limits), measure_freedom(machine.received), strict=True)
-            assert all(taken <= given for taken, given in pairs), "a machine is laxer than the last limit that it received"
-            assert machine.ledger.balance.traffic.spent.total >= machine.saved_bytes, "a machine has forgotten traffic"
+            pairs = zip(
+                measure_freedom(machine.limits), measure_freedom(machine.received), strict=True
+            )
+            assert all(taken <= given for taken, given in pairs), (
+                "a machine is laxer than the last limit that it received"
+            )
+            assert machine.ledger.balance.traffic.spent.total >= machine.saved_bytes, (
+                "a machine has forgotten traffic"
+            )
 
     def wait(self, *steps_s: float) -> None:
-        """Meanwhile no machine trusts a removed peer again, or goes back to an earlier release unless health has said so."""
+        """Meanwhile no machine trusts a removed peer again, or goes back to an earlier release
+        unless health has said so.
+        """
         ages = {release: age for age, release in enumerate(["", *self.site.victims])}
         for step_s in steps_s:
-            before = [(one, one.instance, one.peers, one.release) for one in self.site.machines.values()]
+            before = [
+                (one, one.instance, one.peers, one.release) for one in self.site.machines.values()
+            ]
             in_use = self.site.release_in_use
             self.site.pass_time(step_s)
             self.check_limits()
@@ -196,6 +243,7 @@ class Story:
                 self.unsaved.add(self.site.release_in_use)
             if self.site.release_in_use != in_use and self.is_named("controller", "release"):
                 self.withdrawn.add(in_use)
+
             for machine, instance, peers, release in before:
                 dropped = self.dropped.setdefault(instance, set())
                 dropped |= (peers - machine.peers) & self.removed
@@ -205,19 +253,29 @@ class Story:
                         assert release in self.withdrawn, "a restore has undone a release"
 
     def is_named(self, machine: str, *kinds: str) -> bool:
-        return any(problem.machine == machine and problem.kind in kinds for problem in self.site.find_problems())
+        return any(
+            problem.machine == machine and problem.kind in kinds
+            for problem in self.site.find_problems()
+        )
 
     def check_health(self) -> None:
         """While the faults last, every machine is in the owner's last state, or health names it."""
         self.site.start_controller()
         if self.site.folder not in self.site.full_disks:
             self.draw.choice([self.join, self.remove, self.release])()
+
         self.wait(*[2] * 8, 40, 40, 2, STUCK_S, 2, 2)
         for machine in self.list_members():
             is_named = self.is_named(machine.name, "down", "backup")
-            assert is_named or machine.peers == self.expect_peers(machine), "a connected machine has the wrong peers"
-            assert is_named or machine.limits == self.site.limits[self.order], "a connected machine has the wrong limits"
-            is_named |= self.is_named(machine.name, "release") or self.is_named("controller", "release")
+            assert is_named or machine.peers == self.expect_peers(machine), (
+                "a connected machine has the wrong peers"
+            )
+            assert is_named or machine.limits == self.site.limits[self.order], (
+                "a connected machine has the wrong limits"
+            )
+            is_named |= self.is_named(machine.name, "release") or self.is_named(
+                "controller", "release"
+            )
             assert is_named or machine.release == self.order, "a machine has the wrong release"
             instance = machine.instance
             if machine.release:
@@ -231,15 +289,24 @@ class Story:
             machine.has_link = True
             if not machine.has_power:
                 machine.start()
+
         self.wait(1, 1)
         self.may_undo = True
         with edit_members(self.site.folder) as members:
             members.give_up_lost_changes()
+
         self.order = self.site.release()
         self.wait(*[2] * 8, 40, 40, 1000, *[2] * 4)
         for machine in self.list_members():
-            assert (machine.peers, machine.release) == (self.expect_peers(machine), self.order), "wrong peers or release at the end"
-        assert [problem for problem in self.site.find_problems() if not problem.machine.startswith("absent")] == []
+            assert (machine.peers, machine.release) == (self.expect_peers(machine), self.order), (
+                "wrong peers or release at the end"
+            )
+
+        assert [
+            problem
+            for problem in self.site.find_problems()
+            if not problem.machine.startswith("absent")
+        ] == []
 
 
 @pytest.fixture(autouse=True)
@@ -250,7 +317,11 @@ def _without_log() -> Iterator[None]:
 
 
 def play(seed: int, is_large: bool) -> None:
-    with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory() as root,
+        pytest.MonkeyPatch.context() as patch,
+        contextlib.ExitStack() as stack,
+    ):
         site = VirtualSite(Path(root), random.Random(seed), patch)
         stack.callback(site.kill_controller)
         story = Story(site, 600 if is_large else 0)
@@ -260,7 +331,10 @@ def play(seed: int, is_large: bool) -> None:
         story.check_remedies()
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.long] if seed >= 8 else []) for seed in seeds(40)])
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=[pytest.mark.long] if seed >= 8 else []) for seed in seeds(40)],
+)
 def test_every_machine_ends_in_the_owners_state_or_health_names_it(seed: int) -> None:
     play(seed, is_large=seed % 50 == 1)
 
@@ -287,15 +361,46 @@ def load_ledger_by_wall_clock(path: Path) -> Ledger:
 
 
 FAULTS = {
-    "limits belong to a release": (("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released), "laxer", 1),
-    "a full disk keeps old limits": ((ReleaseRecord, "keep_limits", keep_limits_if_possible), "laxer", 6),
-    "accounts trust the clock": (("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock), "forgotten traffic", 2),
-    "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers", 1),
-    "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers", 4),
-    "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone", 12),
-    "a node tries a release for ever": ((ReleaseRecord, "check", lambda *_: None), "keeps killing", 44),
+    "limits belong to a release": (
+        ("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released),
+        "laxer",
+        1,
+    ),
+    "a full disk keeps old limits": (
+        (ReleaseRecord, "keep_limits", keep_limits_if_possible),
+        "laxer",
+        6,
+    ),
+    "accounts trust the clock": (
+        ("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock),
+        "forgotten traffic",
+        2,
+    ),
+    "a list of members must fit into a header": (
+        ("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES),
+        "wrong peers",
+        1,
+    ),
+    "a membership needs the disk": (
+        (RunningMember, "follow", follow_only_if_saved),
+        "wrong peers",
+        4,
+    ),
+    "machines follow a restored controller": (
+        (Members, "has_lost", lambda *_: False),
+        "has undone",
+        12,
+    ),
+    "a node tries a release for ever": (
+        (ReleaseRecord, "check", lambda *_: None),
+        "keeps killing",
+        44,
+    ),
 }
-"""The change, its finding, and a seed that finds it.  The search begins there, and goes on if the stories change."""
+"""The change, its finding, and a seed that finds it.
+
+The search begins there, and goes on if the stories change.
+"""
 
 
 @pytest.mark.long

@@ -20,7 +20,9 @@ pytestmark = [pytest.mark.live, pytest.mark.long]
 LIMIT_S = 60.0
 
 
-def test_a_cascade_keeps_its_target(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cascade_keeps_its_target(
+    tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     file = write_classifier(tmp_path)
@@ -33,7 +35,9 @@ def test_a_cascade_keeps_its_target(tmp_path: Path, run_here: RunHere, monkeypat
     def infer(query: str = "") -> tuple[bool, Any]:
         """Whether the prediction is right, and how it was made."""
         seed = next(seeds)
-        request = urllib.request.Request(f"http://{http}/v2/models/net/infer?{query}", draw_photo(seed, seed % len(PALETTE)))
+        request = urllib.request.Request(
+            f"http://{http}/v2/models/net/infer?{query}", draw_photo(seed, seed % len(PALETTE))
+        )
         status, text = page(request)
         assert status == 200, text
         response = json.loads(text)

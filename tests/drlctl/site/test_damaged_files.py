@@ -1,4 +1,7 @@
-"""Each file of a site and of a device is emptied, truncated and deleted in turn.  The machine serves, or names the file and the remedy."""
+"""Each file of a site and of a device is emptied, truncated and deleted in turn.
+
+The machine serves, or names the file and the remedy.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +34,16 @@ from tests.runtime.models.onnx_files import arrays, write
 pytestmark = [pytest.mark.live, pytest.mark.long]
 READY = '"ready":'
 IMPORTED_LATE = ("drlctl.http_server.certificate", "filelock", "numpy.random", "typer._adapters")
-"""Commands import these while they run, which takes half of their time.  The server skips one that does not exist."""
+"""Commands import these while they run, which takes half of their time.
+
+The server skips one that does not exist.
+"""
 
 
 def run_command(log: Path, *arguments: str) -> None:
-    """`init` prepares the site as always, and then becomes its controller in place of starting children."""
+    """`init` prepares the site as always, and then becomes its controller in place of starting
+    children.
+    """
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
@@ -46,12 +54,26 @@ def run_command(log: Path, *arguments: str) -> None:
 
 @contextlib.contextmanager
 def started(folder: Path, *arguments: str) -> Iterator[str]:
-    """The output of a command until it is ready or ends.  A server with the imports forks it, which saves a second each time."""
+    """The output of a command until it is ready or ends.
+
+    A server with the imports forks it, which saves a second each time.
+    """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "drlctl.cli", "drlctl.controller.daemon", "drlctl.frontends.http.frontend", *IMPORTED_LATE])
+    context.set_forkserver_preload(
+        [
+            __name__,
+            "drlctl.cli",
+            "drlctl.controller.daemon",
+            "drlctl.frontends.http.frontend",
+            *IMPORTED_LATE,
+        ]
+    )
     log = folder.with_suffix(".log")
     log.write_text("")
-    process = context.Process(target=run_command, args=(log, *arguments, "--site" if arguments[0] == "init" else "--folder", str(folder)))
+    process = context.Process(
+        target=run_command,
+        args=(log, *arguments, "--site" if arguments[0] == "init" else "--folder", str(folder)),
+    )
     process.start()
     try:
         until(lambda: READY in log.read_text() or not process.is_alive(), LIMIT_S)
@@ -63,7 +85,9 @@ def started(folder: Path, *arguments: str) -> Iterator[str]:
 
 def assert_responses(device: Path) -> None:
     with Client(format_node_address(device, read_machine(device))) as client:
-        assert client.infer(np.float32([[-1, 2, 3]]), deadline_s=LIMIT_S, tensors=True).tensors["y"].tolist() == [[0, 2, 3]]
+        assert client.infer(np.float32([[-1, 2, 3]]), deadline_s=LIMIT_S, tensors=True).tensors[
+            "y"
+        ].tolist() == [[0, 2, 3]]
 
 
 @pytest.fixture
@@ -73,12 +97,30 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
     examples = arrays(tmp_path, x=np.arange(60, dtype=np.float32).reshape(20, 3))
     site, device = tmp_path / "site", tmp_path / "device"
     prepare_site(site, free_address(), "127.0.0.1:0")
-    model = build_spec(add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path)
+    model = build_spec(
+        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path
+    )
     publish(site, [model], settings=["goals.in_time=0.9"])
-    joining = ("join", issue_token(site, "device", 600)[0], "--name", "door", "--listen", free_address(), "--http", "0.0.0.0:0")
+    joining = (
+        "join",
+        issue_token(site, "device", 600)[0],
+        "--name",
+        "door",
+        "--listen",
+        free_address(),
+        "--http",
+        "0.0.0.0:0",
+    )
     with started(site, "init"), started(device, *joining):
         assert_responses(device)
-        until(lambda: any(site.rglob("*.jsonl")) and (device / "ledger.json").exists() and ReleaseFolder(site).state().view.nodes, LIMIT_S)
+        until(
+            lambda: (
+                any(site.rglob("*.jsonl"))
+                and (device / "ledger.json").exists()
+                and ReleaseFolder(site).state().view.nodes
+            ),
+            LIMIT_S,
+        )
     return site, device
 
 
@@ -115,6 +157,7 @@ def test_a_device_needs_only_its_key_and_its_release(folders: tuple[Path, Path])
                 assert_explained(path, output)
             else:
                 assert_responses(device)
+
     with started(site, "init"):
         for _ in damage_each(device, is_of_release):
             with started(device, "join"):

@@ -29,7 +29,15 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.site.first_boot import FirstBoot
 from drlctl.site.follower import RunningMember
-from drlctl.site.machine import Machine, NodeOptions, check_host, choose_machine_name, ensure_own_key, make_wildcard_address, save_machine
+from drlctl.site.machine import (
+    Machine,
+    NodeOptions,
+    check_host,
+    choose_machine_name,
+    ensure_own_key,
+    make_wildcard_address,
+    save_machine,
+)
 from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.tokens import Token, decode_token, encode_token, to_sign
@@ -50,20 +58,41 @@ class Site:
     def token(self, tier: MemberKind = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
         return decode_token(issue_token(self.folder, tier, valid_s, uses)[0])
 
-    def join(self, token: Token, name: str, key: OwnKey | None = None, claimed: str = "") -> Membership | Refused:
+    def join(
+        self, token: Token, name: str, key: OwnKey | None = None, claimed: str = ""
+    ) -> Membership | Refused:
         key = key or OwnKey(generate_seed())
-        query = JoinQuery(request_id=7, name=name, key=claimed or key.public, proof=key.sign(to_sign(token.key.public)))
-        reply = self.registry.answer(Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", "")
+        query = JoinQuery(
+            request_id=7,
+            name=name,
+            key=claimed or key.public,
+            proof=key.sign(to_sign(token.key.public)),
+        )
+        reply = self.registry.answer(
+            Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", ""
+        )
         if isinstance(reply, Membership):
             self.keys[reply.name] = key
         return reply
 
-    def start(self, name: str, tier: Tier, source: str = "", place: Place | None = None, is_exact: bool = False) -> Membership:
+    def start(
+        self,
+        name: str,
+        tier: Tier,
+        source: str = "",
+        place: Place | None = None,
+        is_exact: bool = False,
+    ) -> Membership:
         """Join if needed, and ask as a running node does."""
         if name not in self.keys:
             self.join(self.token(tier), name)
         query = MembershipQuery(request_id=1, place=place, is_exact=is_exact, number=0)
-        reply = self.registry.answer(Holder(name=name, key=self.keys[name].public, roles=("peer",)), query, name.encode(), source)
+        reply = self.registry.answer(
+            Holder(name=name, key=self.keys[name].public, roles=("peer",)),
+            query,
+            name.encode(),
+            source,
+        )
         assert isinstance(reply, Membership)
         return reply
 
@@ -83,13 +112,17 @@ def reason(reply: Membership | Refused) -> str:
 
 def peers(membership: Membership | Refused) -> dict[str, tuple[str, ...]]:
     assert isinstance(membership, Membership), membership
-    return {holder.name: holder.roles for holder in membership.allowed if holder.name != "controller"}
+    return {
+        holder.name: holder.roles for holder in membership.allowed if holder.name != "controller"
+    }
 
 
 def test_a_member_that_does_not_report_is_down(site: Site) -> None:
     site.start("heard", "device")
     site.start("silent", "device")
-    assert [(problem.kind, problem.machine) for problem in site.registry.find_problems({"heard"})] == [("down", "silent")]
+    assert [
+        (problem.kind, problem.machine) for problem in site.registry.find_problems({"heard"})
+    ] == [("down", "silent")]
 
 
 def test_a_token_survives_line_breaks() -> None:
@@ -108,14 +141,23 @@ def test_a_damaged_token_is_refused(index: int, other: str) -> None:
 
 def test_the_site_keeps_no_secret_of_a_token(site: Site) -> None:
     seed = site.token().seed
-    assert not any(seed.hex().encode() in path.read_bytes() for path in site.folder.rglob("*") if path.is_file())
+    assert not any(
+        seed.hex().encode() in path.read_bytes()
+        for path in site.folder.rglob("*")
+        if path.is_file()
+    )
 
 
 def test_a_token_admits_one_machine_which_may_ask_again(site: Site) -> None:
     token = site.token()
     first = site.join(token, "pi")
     assert isinstance(first, Membership)
-    assert (first.request_id, first.name, first.tier, site.roles()["pi"]) == (7, "pi", "device", ("peer",))
+    assert (first.request_id, first.name, first.tier, site.roles()["pi"]) == (
+        7,
+        "pi",
+        "device",
+        ("peer",),
+    )
     assert site.join(token, "pi", site.keys["pi"]) == first
     assert "was used by pi" in reason(site.join(token, "other"))
 
@@ -160,13 +202,22 @@ def test_a_machine_cannot_bring_a_key_that_is_not_new_and_its_own(site: Site) ->
 
 def test_a_token_learns_nothing_of_the_site(site: Site) -> None:
     holder = Holder(name="token", key=site.token().key.public, roles=("invited",))
-    assert "not a machine" in reason(site.registry.answer(holder, MembershipQuery(request_id=0), b"", ""))
+    assert "not a machine" in reason(
+        site.registry.answer(holder, MembershipQuery(request_id=0), b"", "")
+    )
 
 
 def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> None:
-    tiers: dict[str, Tier] = {"d1": "device", "d2": "device", "e1": "edge", "e2": "edge", "c": "cloud"}
+    tiers: dict[str, Tier] = {
+        "d1": "device",
+        "d2": "device",
+        "e1": "edge",
+        "e2": "edge",
+        "c": "cloud",
+    }
     for name, tier in tiers.items():
         site.start(name, tier)
+
     assert peers(site.join(site.token("client"), "ada")) == {}
     told = {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
     assert told["d1"] == {"ada": ("client",), "e1": ("edge",), "e2": ("edge",)}
@@ -174,19 +225,26 @@ def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> 
     assert told["c"] == {"ada": ("client",), "e1": ("peer", "edge"), "e2": ("peer", "edge")}
     assert site.registry.take_changes() == []
     site.registry.follow(SiteFacts(has_direct_route=True))
-    direct = told | {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
+    direct = told | {
+        peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()
+    }
     assert (direct["d1"], direct["e1"]) == (told["d1"] | {"c": ("edge",)}, told["e1"])
     assert direct["c"] == told["c"] | {"d1": ("peer",), "d2": ("peer",)}
 
 
 @pytest.mark.parametrize(("is_direct", "of_device"), [(False, ["box"]), (True, ["box", "big"])])
-def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, is_direct: bool, of_device: list[str]) -> None:
+def test_each_machine_learns_of_the_servers_that_it_sends_to(
+    site: Site, is_direct: bool, of_device: list[str]
+) -> None:
     tiers: dict[str, Tier] = {"box": "edge", "big": "cloud", "pi": "device"}
     for name, tier in tiers.items():
         site.start(name, tier, place=Place(port=7000))
     site.registry.follow(SiteFacts(has_direct_route=is_direct))
     names = {key.public: name for name, key in site.keys.items()}
-    upstreams = {name: [names[server.key] for server in site.start(name, tier).upstreams] for name, tier in tiers.items()}
+    upstreams = {
+        name: [names[server.key] for server in site.start(name, tier).upstreams]
+        for name, tier in tiers.items()
+    }
     assert upstreams == {"pi": of_device, "box": ["big"], "big": []}
 
 
@@ -199,16 +257,25 @@ def test_each_machine_learns_of_the_servers_that_it_sends_to(site: Site, is_dire
         ("8.8.8.8", True, ["10.0.0.5"]),
     ],
 )
-def test_a_device_learns_where_an_edge_is(site: Site, tmp_path: Path, source: str, is_exact: bool, hosts: list[str]) -> None:
+def test_a_device_learns_where_an_edge_is(
+    site: Site, tmp_path: Path, source: str, is_exact: bool, hosts: list[str]
+) -> None:
     site.start("pi", "device")
     site.start("box", "edge", source, Place(hosts=("10.0.0.5",), port=7000), is_exact)
     membership = dict(site.registry.take_changes())[b"pi"]
     assert isinstance(membership, Membership)
     ensure_own_key(tmp_path)
-    RunningMember(tmp_path, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership))
-    assert Keyring(tmp_path / "keys").list_edges() == tuple(f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts)
+    RunningMember(
+        tmp_path,
+        Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership),
+    )
+    assert Keyring(tmp_path / "keys").list_edges() == tuple(
+        f"tcp://{site.keys['box'].public}@{host}:7000" for host in hosts
+    )
     site.registry = Registry(site.folder)
-    assert site.start("pi", "device").upstreams == membership.upstreams, "the controller knows it after a restart"
+    assert site.start("pi", "device").upstreams == membership.upstreams, (
+        "the controller knows it after a restart"
+    )
 
 
 def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) -> None:
@@ -218,6 +285,7 @@ def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) 
     assert "pi" in peers(site.start("box", "edge"))
     with edit_members(site.folder) as members:
         members.remove("pi")
+
     assert "pi" not in site.roles()
     changes = dict(site.registry.take_changes())
     assert peers(changes[b"box"]) == {}
@@ -252,7 +320,12 @@ def test_the_first_node_is_a_member_that_keeps_its_options(site: Site) -> None:
 
 def test_pages_for_other_hosts_have_a_certificate_and_a_token(tmp_path: Path) -> None:
     ensure_own_key(tmp_path)
-    machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="pi", tier="device"))
+    machine = Machine(
+        controller_key="",
+        controller_host="hub",
+        controller_port=1,
+        membership=Membership(name="pi", tier="device"),
+    )
     local = configure_pages(tmp_path, machine)
     pages = configure_pages(tmp_path, replace(machine, options=NodeOptions(http="0.0.0.0:8000")))
     assert local is not None
@@ -279,7 +352,9 @@ def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
         members.remove("ada")
     assert peers(dict(site.registry.take_changes())[b"box"]) == {}
     assert "ada" not in site.roles()
-    assert "knows this key already" in reason(site.join(site.token("client"), "ada", site.keys["ada"]))
+    assert "knows this key already" in reason(
+        site.join(site.token("client"), "ada", site.keys["ada"])
+    )
 
 
 def test_a_damaged_keyring_is_written_again(site: Site) -> None:
@@ -294,18 +369,30 @@ def test_a_key_speaks_only_for_its_tier_and_a_token_not_at_all(site: Site) -> No
     device = Holder(name="pi", key=site.keys["pi"].public, roles=("peer",))
     report = NodeReport(name="pi", tier="device", release=ReleaseView())
     assert site.registry.explain_refusal(device, report) == ""
-    assert site.registry.explain_refusal(device, replace(report, tier="edge")) == "pi has joined as device, not as edge"
-    assert site.registry.explain_refusal(replace(device, roles=("invited",)), StatusQuery(request_id=0)) == "this key may only ask to join"
+    assert (
+        site.registry.explain_refusal(device, replace(report, tier="edge"))
+        == "pi has joined as device, not as edge"
+    )
+    assert (
+        site.registry.explain_refusal(
+            replace(device, roles=("invited",)), StatusQuery(request_id=0)
+        )
+        == "this key may only ask to join"
+    )
 
 
 def test_a_removed_machine_hears_why_it_gets_no_status(site: Site) -> None:
     site.start("pi", "device")
     with edit_members(site.folder) as members:
         members.remove("pi")
+
     site.registry.take_changes()
     for role in ("invited", "peer"):  # the keyring follows a moment later
         assert (
-            site.registry.explain_refusal(Holder(name="pi", key=site.keys["pi"].public, roles=(role,)), StatusQuery(request_id=0))
+            site.registry.explain_refusal(
+                Holder(name="pi", key=site.keys["pi"].public, roles=(role,)),
+                StatusQuery(request_id=0),
+            )
             == REMOVED
         )
 
@@ -316,7 +403,9 @@ def test_edges_are_found_by_name_as_other_machines_reach_them(site: Site) -> Non
     site.start("big", "cloud", "10.0.0.6", Place(port=7000))
     site.registry.take_changes()
     assert find_edge_address(site.folder, "hall") == f"tcp://{site.keys['hall'].public}@hub:7000"
-    assert find_edge_address(site.folder, "yard") == f"tcp://{site.keys['yard'].public}@10.0.0.5:7001"
+    assert (
+        find_edge_address(site.folder, "yard") == f"tcp://{site.keys['yard'].public}@10.0.0.5:7001"
+    )
     with pytest.raises(InvalidInput, match="unknown edge 'big'"):
         find_edge_address(site.folder, "big")
 
@@ -330,7 +419,9 @@ def test_the_first_machine_keeps_its_tier(site: Site) -> None:
         prepare_node(site.folder, "big", "edge", NodeOptions())
 
 
-@pytest.mark.parametrize(("host", "listen"), [("10.0.0.5", "tcp://0.0.0.0:7000"), ("fd00::5", "tcp://[::]:7000")])
+@pytest.mark.parametrize(
+    ("host", "listen"), [("10.0.0.5", "tcp://0.0.0.0:7000"), ("fd00::5", "tcp://[::]:7000")]
+)
 def test_a_host_without_a_default_route_listens_on_the_address_that_it_tells(
     monkeypatch: pytest.MonkeyPatch, host: str, listen: str
 ) -> None:
@@ -357,7 +448,12 @@ def test_a_copied_card_does_not_start_under_another_name(site: Site, tmp_path: P
     site.join(site.token(), "door")
     membership = site.join(site.token(), "door")
     key = TOKEN.controller.hex()
-    save_machine(tmp_path, Machine(controller_key=key, controller_host="hub", controller_port=1, membership=membership))
+    save_machine(
+        tmp_path,
+        Machine(
+            controller_key=key, controller_host="hub", controller_port=1, membership=membership
+        ),
+    )
     assert _enrol(tmp_path, FirstBoot(name="door"), needs_node=False).membership.name == "door-2"
     with pytest.raises(InvalidInput, match="has joined as door-2, but --name is yard"):
         _enrol(tmp_path, FirstBoot(name="yard"), needs_node=False)

@@ -1,4 +1,6 @@
-"""The journey of docs/train/for-a-site.md, on a site of `drlctl init` and two devices that have joined, without a cloud."""
+"""The journey of docs/train/for-a-site.md, on a site of `drlctl init` and two devices that have
+joined, without a cloud.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +44,30 @@ def clients(digits_model: Path, tmp_path: Path) -> Iterator[list[Client]]:
     own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
     addresses = {name: free_address() for name in ("Door.local", "pi")}
     with contextlib.ExitStack() as stack:
-        init = stack.enter_context(running(tmp_path, "init", "digits-cnn", *own, *(f"--set={setting}" for setting in SETTINGS)))
-        assert any(line.startswith("drlctl join ") for line in init.stdout or ()), (tmp_path / "log").read_text()
+        init = stack.enter_context(
+            running(
+                tmp_path, "init", "digits-cnn", *own, *(f"--set={setting}" for setting in SETTINGS)
+            )
+        )
+        assert any(line.startswith("drlctl join ") for line in init.stdout or ()), (
+            tmp_path / "log"
+        ).read_text()
         token, _ = issue_token(tmp_path / "site", "device", 600.0, max_uses=2)
         for name, address in addresses.items():
-            stack.enter_context(running(tmp_path / name, "join", token, "--name", name, "--listen", address, "--http", ""))
+            stack.enter_context(
+                running(
+                    tmp_path / name,
+                    "join",
+                    token,
+                    "--name",
+                    name,
+                    "--listen",
+                    address,
+                    "--http",
+                    "",
+                )
+            )
+
         found = [stack.enter_context(Client(address)) for address in addresses.values()]
         until(lambda: all(computes(client, "fp32 x2 d2-e7") for client in found), LIMIT_S)
         yield found
@@ -57,7 +78,10 @@ def play_with_a_late_agent(site: Path) -> None:
     with gymnasium.make("drlctl/OffloadLive-v1", site=site, device="pi") as env:
         late = env.reset(seed=3)[1]["request_id"]
         threading.Event().wait(1.2)
-        steps = [(env.step(0)[4], env.unwrapped.decision, env.unwrapped.outcomes) for _ in range(10)]
+        steps = [
+            (env.step(0)[4], env.unwrapped.decision, env.unwrapped.outcomes) for _ in range(10)
+        ]
+
     info, decision, _ = steps[0]
     assert info["waited_s"] >= 1.2
     assert info["reward_terms"]["slow_agent"] < 0
@@ -80,7 +104,9 @@ def count_recorded(site: Path) -> list[int]:
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_train_release_and_evaluate(
+    clients: list[Client], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def run(line: str) -> str:
         done = run_here(*line.split(), cwd=tmp_path, env={"DRLCTL_SITE": str(site)})
         assert done.returncode == 0, done.stderr + done.stdout
@@ -99,16 +125,30 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
             client.infer(SEVEN, deadline_s=DEADLINE_S)
     until(lambda: count_recorded(site) == [60, 60])
 
-    monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)  # a canary takes a minute, and has its own tests
-    # Whether so short a training beats the pretrained policy depends on the measured speeds.  test_measured_site.py tests that comparison.
+    # A canary takes a minute, and has its own tests.
+    monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)
+    # Whether so short a training beats the pretrained policy depends on the measured speeds.
+    # test_measured_site.py tests that comparison.
     monkeypatch.setattr("drlctl.workflows.training.site_offer.may_offer", lambda *_: True)
     run("train --site --model digits-cnn -n 512 --release --out own")
     profiled = load_scenario(tmp_path / "own/scenario.toml")
-    assert (profiled.topology.num_devices, profiled.workload.deadline_s, profiled.objective.error) == (2, DEADLINE_S, 7)
+    assert (
+        profiled.topology.num_devices,
+        profiled.workload.deadline_s,
+        profiled.objective.error,
+    ) == (2, DEADLINE_S, 7)
     releases = ReleaseFolder(site)
     assert releases.coming() == (2, "trial")
-    assert releases.policy(releases.read(2).release, "digits-cnn").bundle.manifest == load_bundle(tmp_path / "own/bundle").manifest
-    (kept,) = json.loads(run("evaluate --simulated --bundle own/bundle --episodes 2 --requests 10 --policy greedy --json"))
+    assert (
+        releases.policy(releases.read(2).release, "digits-cnn").bundle.manifest
+        == load_bundle(tmp_path / "own/bundle").manifest
+    )
+    (kept,) = json.loads(
+        run(
+            "evaluate --simulated --bundle own/bundle --episodes 2 --requests 10 --policy greedy"
+            " --json"
+        )
+    )
     assert kept["num_devices"] == 2
     run("release --bundle own/bundle --no-canary")
 
@@ -116,16 +156,24 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     with ThreadPoolExecutor() as pool:
         application = pool.submit(ask_until, stop, clients[1])
         try:
-            report = run("evaluate --site --episodes 2 --seeds 1,2 --requests 10 --policy random --name it")
+            report = run(
+                "evaluate --site --episodes 2 --seeds 1,2 --requests 10 --policy random --name it"
+            )
         finally:
             stop.set()
     assert report.startswith("live, over the device alone: learned ")
-    assert report.index("live, over always offloading") < report.index("the simulator was off by") < report.index("edge-only")
+    assert (
+        report.index("live, over always offloading")
+        < report.index("the simulator was off by")
+        < report.index("edge-only")
+    )
     assert "EMULATED" not in report
     records = read_records(tmp_path / "runs/it/records.jsonl")
     assert len({(one.policy, one.seed, one.device) for one in records}) * 10 == len(records) == 160
     assert {one.link_bytes[0] > 0 for one in records if one.policy == "edge-only"} == {True}
     assert {one.link_bytes[0] for one in records if one.policy == "device-only"} == {0}
-    assert {(one.decision.variant, one.decision.exit) for one in records if one.decision} == {("fp32", 2)}, "no loss is allowed"
+    assert {(one.decision.variant, one.decision.exit) for one in records if one.decision} == {
+        ("fp32", 2)
+    }, "no loss is allowed"
     assert sum(bool(one.correct) for one in records) > 120, "each input has its own label"
     until(lambda: count_recorded(site) == [60, 60 + application.result()])

@@ -15,7 +15,14 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.releases import order_rollback
 from tests.drlctl.processes import until
-from tests.drlctl.site.test_site import LIMIT_S, NO_IMAGE_CODECS, SEVEN, computes, free_address, running
+from tests.drlctl.site.test_site import (
+    LIMIT_S,
+    NO_IMAGE_CODECS,
+    SEVEN,
+    computes,
+    free_address,
+    running,
+)
 
 ON_EDGE, ON_DEVICE = "fp32 x2 d0-e7", "fp32 x2 d7-e7"
 
@@ -30,7 +37,11 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
 
     def read_state() -> tuple[int, ...]:
         """The device's release, and the cores of the edge."""
-        with contextlib.suppress(DrlctlError), Context() as context, Session(context, address) as session:
+        with (
+            contextlib.suppress(DrlctlError),
+            Context() as context,
+            Session(context, address) as session,
+        ):
             status = session.status()
             return status.release.present, *(node.cores for node in status.telemetry[1:])
         return ()
@@ -42,11 +53,22 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
             return goal.worst.value
 
     with contextlib.ExitStack() as stack:
-        own = ("--set", "goals.traffic_bytes=1e13", "--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
+        own = (
+            "--set",
+            "goals.traffic_bytes=1e13",
+            "--listen",
+            free_address(),
+            "--node-listen",
+            free_address(),
+            "--http",
+            "127.0.0.1:0",
+        )
         init = stack.enter_context(running(edge, "init", "calm", "--set", NO_IMAGE_CODECS, *own))
         assert init.stdout is not None
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
-        joined = stack.enter_context(running(device, "join", token, "--listen", address, "--http", "127.0.0.1:0"))
+        joined = stack.enter_context(
+            running(device, "join", token, "--listen", address, "--http", "127.0.0.1:0")
+        )
         client = stack.enter_context(Client(address))
         until(lambda: computes(client, ON_EDGE), LIMIT_S)
 
@@ -75,16 +97,31 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
 @pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.usefixtures("digits_model")
-def test_with_discovery_a_device_finds_its_edge_at_a_new_address_without_the_controller(tmp_path: Path) -> None:
+def test_with_discovery_a_device_finds_its_edge_at_a_new_address_without_the_controller(
+    tmp_path: Path,
+) -> None:
     pytest.importorskip("zeroconf", reason="needs the extra mdns")
     edge = tmp_path / "edge"
     address = free_address()
     with contextlib.ExitStack() as stack:
         own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
-        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", "site.discovery=true", "--set", NO_IMAGE_CODECS, *own))
+        init = stack.enter_context(
+            running(
+                edge,
+                "init",
+                "digits-cnn",
+                "--set",
+                "site.discovery=true",
+                "--set",
+                NO_IMAGE_CODECS,
+                *own,
+            )
+        )
         assert init.stdout is not None
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
-        stack.enter_context(running(tmp_path / "device", "join", token, "--listen", address, "--http", ""))
+        stack.enter_context(
+            running(tmp_path / "device", "join", token, "--listen", address, "--http", "")
+        )
         client = stack.enter_context(Client(address))
         until(lambda: computes(client, ON_EDGE), LIMIT_S)
         init.terminate()

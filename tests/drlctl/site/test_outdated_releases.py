@@ -12,7 +12,13 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.learned import bundle as bundles
-from drlctl.agents.learned.bundle import BundleFiles, load_bundle, pack_bundle, read_bundle, save_bundle
+from drlctl.agents.learned.bundle import (
+    BundleFiles,
+    load_bundle,
+    pack_bundle,
+    read_bundle,
+    save_bundle,
+)
 from drlctl.controller.release_source import ReleaseSource
 from drlctl.envs.features import encoder
 from drlctl.operate.founding import prepare_controller, prepare_site
@@ -50,7 +56,10 @@ def upgrade(monkeypatch: pytest.MonkeyPatch, changed: str = "features") -> None:
 @pytest.mark.parametrize("changed", ["features", "format"])
 @pytest.mark.parametrize("decides_tau", [False, True])
 def test_a_device_decides_with_the_pretrained_policy_and_warns(
-    changed: str, decides_tau: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    changed: str,
+    decides_tau: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     cost_model = replace(make_cost_model(), job=TRAITS if decides_tau else None)
     trained = mark_as_trained(make_bundle(cost_model=cost_model, scale=1.0))
@@ -61,7 +70,10 @@ def test_a_device_decides_with_the_pretrained_policy_and_warns(
     assert policy.digest == trained.manifest.digest
     for rate in (1e3, 1e5, 1e7):
         seen = make_observation(uplink__rate_bytes_per_s=rate)
-        assert policy.decide(seen)[:2] == (make_pretrained_policy(make_cost_model()).decide(seen), "policy")
+        assert policy.decide(seen)[:2] == (
+            make_pretrained_policy(make_cost_model()).decide(seen),
+            "policy",
+        )
 
 
 def test_only_a_trained_network_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,7 +85,9 @@ def test_only_a_trained_network_gets_a_warning(monkeypatch: pytest.MonkeyPatch) 
     assert not open_policy("greedy", [*trained, msgspec.json.encode(make_cost_model())]).warning
 
 
-def test_a_newer_policy_is_refused_because_its_canary_would_test_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newer_policy_is_refused_because_its_canary_would_test_another_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with monkeypatch.context() as patch:
         upgrade(patch)
         newer = mark_as_trained(make_bundle()).files
@@ -86,7 +100,9 @@ def site(tmp_path: Path) -> Path:
     """A site with a trained policy, whose bundle is in `tmp_path/bundle`."""
     prepare_site(tmp_path / "site")
     trained = save_bundle(mark_as_trained(pretrained_bundle(MODEL)), tmp_path / "bundle")
-    publish(tmp_path / "site", [MODEL], [ModelPolicy(trained)], settings=["workload.deadline_s=0.4"])
+    publish(
+        tmp_path / "site", [MODEL], [ModelPolicy(trained)], settings=["workload.deadline_s=0.4"]
+    )
     return tmp_path / "site"
 
 
@@ -96,7 +112,9 @@ def start_controller(site: Path) -> dict[str, ModelPolicy]:
 
 
 @pytest.mark.slow
-def test_an_outdated_policy_stays_in_releases_until_it_must_be_made_anew(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_outdated_policy_stays_in_releases_until_it_must_be_made_anew(
+    site: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     released = ReleaseFolder(site).read(1).release.policies
     upgrade(monkeypatch)
     told: list[str] = []
@@ -109,7 +127,9 @@ def test_an_outdated_policy_stays_in_releases_until_it_must_be_made_anew(site: P
 
 
 @pytest.mark.slow
-def test_a_service_can_repeat_its_first_command_but_no_outdated_bundle_is_released(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_service_can_repeat_its_first_command_but_no_outdated_bundle_is_released(
+    site: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     other = site.with_name("other")
     save_bundle(make_bundle(), other)
     upgrade(monkeypatch)
@@ -130,23 +150,42 @@ def put_into_use(site: Path, **changes: object) -> None:
 
 
 def store(site: Path, content: bytes) -> StoredFile:
-    file = StoredFile(path="file", sha256=hashlib.sha256(content).hexdigest(), num_bytes=len(content))
+    file = StoredFile(
+        path="file", sha256=hashlib.sha256(content).hexdigest(), num_bytes=len(content)
+    )
     ReleaseFolder(site).store.keep(file.sha256, content)
     return file
 
 
 def store_policy(site: Path, files: BundleFiles) -> dict[str, ReleasedPolicy]:
-    return {"net": ReleasedPolicy(digest="0" * 64, files=tuple(store(site, content) for content in files))}
+    return {
+        "net": ReleasedPolicy(
+            digest="0" * 64, files=tuple(store(site, content) for content in files)
+        )
+    }
 
 
 @pytest.mark.slow
 def test_the_advice_for_a_site_of_version_0_2_0_works(site: Path) -> None:
     old = KEPT / "0.2.0"
-    model = ReleasedModel(model="net", version="0" * 16, manifest=store(site, (old / "model/manifest.json").read_bytes()))
-    site_config = ReleaseFolder(site).read(1).release.site_config + "[goals]\nchanged_answers = 0.01\n"
-    put_into_use(site, models=(model,), policies=store_policy(site, read_bundle(old / "bundle")), site_config=site_config)
+    model = ReleasedModel(
+        model="net",
+        version="0" * 16,
+        manifest=store(site, (old / "model/manifest.json").read_bytes()),
+    )
+    site_config = (
+        ReleaseFolder(site).read(1).release.site_config + "[goals]\nchanged_answers = 0.01\n"
+    )
+    put_into_use(
+        site,
+        models=(model,),
+        policies=store_policy(site, read_bundle(old / "bundle")),
+        site_config=site_config,
+    )
 
-    with pytest.raises(DrlctlError, match=r"`drlctl models add`, and then .* one `drlctl release --no-canary`"):
+    with pytest.raises(
+        DrlctlError, match=r"`drlctl models add`, and then .* one `drlctl release --no-canary`"
+    ):
         start_controller(site)
     with pytest.raises(DrlctlError, match="changed_answers is gone"):
         publish(site, [MODEL])

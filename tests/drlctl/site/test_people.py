@@ -34,7 +34,9 @@ def is_answered(session: Session) -> bool:
 
 
 @pytest.mark.live
-def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_joins_asks_and_is_removed(
+    digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("DRLCTL_KEYS", raising=False)
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     site = tmp_path / "site"
@@ -45,19 +47,36 @@ def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, 
         return str(json.loads(run("token", "new", kind, "--site", site, "--json").stdout)["token"])
 
     listen = f"tcp://0.0.0.0:{find_free_port()}"
-    with daemon(site) as controller, run_joined(controller, "device", "--listen", listen) as device, use_home(tmp_path / "laptop"):
+    with (
+        daemon(site) as controller,
+        run_joined(controller, "device", "--listen", listen) as device,
+        use_home(tmp_path / "laptop"),
+    ):
         joined = run("join", make_token("client"), "--name", "ada")
-        assert (joined.exit_code, "is the site's client ada" in joined.stderr) == (0, True), joined.output
+        assert (joined.exit_code, "is the site's client ada" in joined.stderr) == (0, True), (
+            joined.output
+        )
         assert "runs no node" in run("join", "--http", "127.0.0.1:0").stderr
         assert "drlctl remove ada" in " ".join(run("join", make_token("trainer")).stderr.split())
-        assert "ada" in [row["used_by"] for row in json.loads(run("token", "list", "--site", site, "--json").stdout)]
-        assert json.loads(run("status", "--json").stdout)["processes"]["controller"]["pid"] == controller.process.pid
+        assert "ada" in [
+            row["used_by"]
+            for row in json.loads(run("token", "list", "--site", site, "--json").stdout)
+        ]
+        assert (
+            json.loads(run("status", "--json").stdout)["processes"]["controller"]["pid"]
+            == controller.process.pid
+        )
 
         address = from_this_host(str(device.ready["address"]))
         with Context() as context, Session(context, address) as session:
             until(lambda: is_answered(session), 30.0)
             with Client(address) as client:
-                assert client.infer(load_examples(digits_model, "test").images[0], deadline_s=30.0).outcome.status == "ok"
+                assert (
+                    client.infer(
+                        load_examples(digits_model, "test").images[0], deadline_s=30.0
+                    ).outcome.status
+                    == "ok"
+                )
             assert run("remove", "ada", "--site", site).exit_code == 0
             until(lambda: not is_answered(session), 30.0)
         assert device.alive

@@ -28,7 +28,7 @@ ANSWER = DeviceReply(request_id=1)
 
 
 class Controller:
-    """A relay to which the device `pi` is connected.  Each connection has the name of its key."""
+    """A relay to which the device `pi` is connected. Each connection has the name of its key."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[bytes, Any]] = []
@@ -41,7 +41,9 @@ class Controller:
         return True
 
     def receive(self, name: str, message: DeviceCall | DeviceReply) -> None:
-        holder = Holder(name=name, key="0" * 64, roles=("peer", "trainer", "operator"), is_self=name == "owner")
+        holder = Holder(
+            name=name, key="0" * 64, roles=("peer", "trainer", "operator"), is_self=name == "owner"
+        )
         self.relay.forward(self.router, holder, name.encode(), message, to_frames(message))
 
 
@@ -78,15 +80,24 @@ def test_a_repeated_part_of_an_order_counts_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "text"), [(np.ones(9), "cannot decode"), (pack_value([1]), "cannot decode"), (pack_value(StepEpisode(1)), "lost the episode")]
+    ("data", "text"),
+    [
+        (np.ones(9), "cannot decode"),
+        (pack_value([1]), "cannot decode"),
+        (pack_value(StepEpisode(1)), "lost the episode"),
+    ],
 )
 def test_a_wrong_order_gets_an_error_and_the_next_a_reply(data: np.ndarray, text: str) -> None:
-    wrong, right = answer_calls((DeviceCall(request_id=0, device="pi", caller=7), data), (CALL, pack_value(None)))
+    wrong, right = answer_calls(
+        (DeviceCall(request_id=0, device="pi", caller=7), data), (CALL, pack_value(None))
+    )
     assert text in wrong.error
     assert right == ANSWER
 
 
-def test_an_episode_starts_although_an_outage_has_lost_its_first_message(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_episode_starts_although_an_outage_has_lost_its_first_message(
+    digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.envs.live.system.RESPONSE_S", 0.05)
     model = (load_manifest(digits_model), load_sample(digits_model, "test"))
     with (

@@ -15,7 +15,13 @@ import pytest
 import tomli_w
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 from msgspec import NODEFAULT, inspect, to_builtins
 from msgspec.structs import replace
 from PIL import Image
@@ -69,19 +75,30 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
         noise = np.random.default_rng(0).integers(0, 100, (3, 45, 16, 16, 3))
         for colour, number in np.ndindex(3, 45):
             (images / str(colour)).mkdir(exist_ok=True)
-            Image.fromarray((noise[colour, number] + 150 * EYE[colour]).astype(np.uint8)).save(images / str(colour) / f"{number}.png")
+            Image.fromarray((noise[colour, number] + 150 * EYE[colour]).astype(np.uint8)).save(
+                images / str(colour) / f"{number}.png"
+            )
+
         folders = []
         for gain in (1, 2):
             folder = tmp_path_factory.mktemp("version")
-            file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=gain * EYE)
+            file = write(
+                folder,
+                f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}",
+                head=gain * EYE,
+            )
             options = ModelOptions(data=str(images), variants=("fp32",), settings=Settings(**PLAIN))
-            folders.append(shutil.copytree(build_own(add_spec(str(file), options)), folder / "built"))
+            folders.append(
+                shutil.copytree(build_own(add_spec(str(file), options)), folder / "built")
+            )
         yield folders
 
 
 @pytest.fixture(autouse=True)
 def measuring_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time the codecs of each model only once, so that policies are quick to make and can be compared."""
+    """Time the codecs of each model only once, so that policies are quick to make and can be
+    compared.
+    """
     known: dict[object, Profile] = {}
 
     def measure(model_dir: Path, codecs: list[str]) -> Profile:
@@ -115,26 +132,41 @@ def carry_out(site: Path, *, passes_canary: bool = True) -> None:
     if number not in (0, present) and (passes_canary or mode != "trial"):
         earlier = earlier[:-1] if mode == "back" else tuple(filter(None, (*earlier, present)))
         present = number
+
     order = folder.read_last_order()
     assert order is not None
     folder.save(RolloutState(order_id=order.id, earlier=earlier, view=RolloutView(present=present)))
 
 
 def configure(tier: Tier, site_config: str) -> NodeConfig:
-    machine = Machine(controller_key="", controller_host="hub", controller_port=1, membership=Membership(name="one", tier=tier))
+    machine = Machine(
+        controller_key="",
+        controller_host="hub",
+        controller_port=1,
+        membership=Membership(name="one", tier=tier),
+    )
     return make_node_config(Path("machine"), machine, site_config)
 
 
 def read_policy(site: Path, release: Release | None = None) -> ModelPolicy:
     folder = ReleaseFolder(site)
-    return folder.policy(release or folder.read(folder.coming()[0] or folder.find_present()).release, "net")
+    return folder.policy(
+        release or folder.read(folder.coming()[0] or folder.find_present()).release, "net"
+    )
 
 
 def train(policy: ModelPolicy, bias: float) -> ModelPolicy:
     """A policy that counts as trained, and that `bias` tells from others."""
     manifest = policy.bundle.manifest
-    arrays = policy.bundle.arrays | {"output_bias": np.full_like(policy.bundle.arrays["output_bias"], bias)}
-    return ModelPolicy(Bundle(manifest=replace(manifest, provenance=replace(manifest.provenance, timesteps=1000)), arrays=arrays))
+    arrays = policy.bundle.arrays | {
+        "output_bias": np.full_like(policy.bundle.arrays["output_bias"], bias)
+    }
+    return ModelPolicy(
+        Bundle(
+            manifest=replace(manifest, provenance=replace(manifest.provenance, timesteps=1000)),
+            arrays=arrays,
+        )
+    )
 
 
 def release_fitted(site: Path, model_dir: Path) -> None:
@@ -144,7 +176,13 @@ def release_fitted(site: Path, model_dir: Path) -> None:
     better: Any = SimpleNamespace(is_better=True)
     release_trained(
         site,
-        TrainedVersion(model="net", version=load_manifest(model_dir).version, old_version=old, folder=str(model_dir), comparison=better),
+        TrainedVersion(
+            model="net",
+            version=load_manifest(model_dir).version,
+            old_version=old,
+            folder=str(model_dir),
+            comparison=better,
+        ),
     )
 
 
@@ -152,14 +190,19 @@ def release_fitted(site: Path, model_dir: Path) -> None:
 
 
 @pytest.mark.parametrize("name", list_shipped_scenarios())
-def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(name: str, tmp_path: Path) -> None:
+def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(
+    name: str, tmp_path: Path
+) -> None:
     scenario = load_scenario(name)
     text = change_site_config("", scenario, [])
     (tmp_path / "site.toml").write_text(text)
     assert parse_site_config(text) == load_scenario(tmp_path / "site.toml") == scenario
     for tier in TIERS:
         topology = configure(tier, text).topology
-        assert (topology.tier(tier), topology.links) == (scenario.topology.tier(tier), scenario.topology.links)
+        assert (topology.tier(tier), topology.links) == (
+            scenario.topology.tier(tier),
+            scenario.topology.links,
+        )
 
 
 @pytest.mark.parametrize(
@@ -170,12 +213,19 @@ def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(na
         (["cloud_uplink.emulated=false", "cloud_uplink.emulated="], []),
         (["hedge=false", "hedge=true"], []),
         (["radio=wifi", "radio=lte"], ['radio="lte"']),
-        (["edge.batching={max_batch=2}", "edge.batching={max_hold_s=0.1}"], ["edge.batching.max_batch=2", "edge.batching.max_hold_s=0.1"]),
+        (
+            ["edge.batching={max_batch=2}", "edge.batching={max_hold_s=0.1}"],
+            ["edge.batching.max_batch=2", "edge.batching.max_hold_s=0.1"],
+        ),
     ],
 )
-def test_the_text_has_only_what_differs_from_the_defaults(changes: list[str], kept: list[str]) -> None:
+def test_the_text_has_only_what_differs_from_the_defaults(
+    changes: list[str], kept: list[str]
+) -> None:
     text = reduce(apply_settings, [[f"topology.{change}"] for change in changes], "")
-    assert [f"{key}={value}".removeprefix("topology.") for key, value in list_values(text).items()] == ['extends="local"', *kept]
+    assert [
+        f"{key}={value}".removeprefix("topology.") for key, value in list_values(text).items()
+    ] == ['extends="local"', *kept]
 
 
 @pytest.mark.parametrize(
@@ -201,7 +251,13 @@ def test_a_refused_change_leaves_the_site_config(site: Path, wrong: str) -> None
 
 
 @pytest.mark.parametrize(
-    "text", ['topology.uplink.rate = { kind = "trace", path = "/etc/passwd" }', 'extends = "/etc/passwd"', "[", "a = 1"]
+    "text",
+    [
+        'topology.uplink.rate = { kind = "trace", path = "/etc/passwd" }',
+        'extends = "/etc/passwd"',
+        "[",
+        "a = 1",
+    ],
 )
 def test_a_machine_refuses_a_hostile_site_config(text: str) -> None:
     with pytest.raises(InvalidConfig):
@@ -209,7 +265,10 @@ def test_a_machine_refuses_a_hostile_site_config(text: str) -> None:
 
 
 def test_a_release_allows_no_code_and_no_data_on_a_machine() -> None:
-    text = 'model = "os:system"\nprofile = "/etc/passwd"\nworkload.arrivals = "/etc/passwd"\nfit.data.source = "/etc"'
+    text = (
+        'model = "os:system"\nprofile = "/etc/passwd"\nworkload.arrivals = "/etc/passwd"\n'
+        'fit.data.source = "/etc"'
+    )
     assert configure("device", text) == configure("device", "")
 
 
@@ -224,8 +283,14 @@ def test_a_release_allows_no_code_and_no_data_on_a_machine() -> None:
         ("objective.miss=9", []),
     ],
 )
-def test_only_the_nodes_that_read_a_setting_start_again(setting: str, restarted: list[Tier]) -> None:
-    assert [tier for tier in TIERS if configure(tier, apply_settings("", [setting])) != configure(tier, "")] == restarted
+def test_only_the_nodes_that_read_a_setting_start_again(
+    setting: str, restarted: list[Tier]
+) -> None:
+    assert [
+        tier
+        for tier in TIERS
+        if configure(tier, apply_settings("", [setting])) != configure(tier, "")
+    ] == restarted
 
 
 # ---------------------------------------------------------------- each key
@@ -248,7 +313,9 @@ READ_BY_COMMANDS = ("name", "description", "training", "evaluation", "fit", "job
 def list_canaries(
     kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()
 ) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
-    """Each key below a type, with a value that is not its default, and the settings without which its table is incomplete."""
+    """Each key below a type, with a value that is not its default, and the settings without which
+    its table is incomplete.
+    """
     match kind:
         case inspect.Metadata():
             yield from list_canaries(kind.type, key, default, needed)
@@ -260,13 +327,27 @@ def list_canaries(
         case inspect.StructType():
             if kind.tag:
                 needed += (f"{key}.{kind.tag_field}={kind.tag}",)
-            needed += tuple(f"{key}.{field.name}=1" for field in kind.fields if field.required and key)
+            needed += tuple(
+                f"{key}.{field.name}=1" for field in kind.fields if field.required and key
+            )
             for field in kind.fields:
-                yield from list_canaries(field.type, f"{key}.{field.name}".lstrip("."), getattr(default, field.name, field.default), needed)
+                yield from list_canaries(
+                    field.type,
+                    f"{key}.{field.name}".lstrip("."),
+                    getattr(default, field.name, field.default),
+                    needed,
+                )
         case inspect.NoneType():
             return
         case _:
-            yield key, VALUES.get(key.rpartition(".")[2], choose_value(kind, None if default is NODEFAULT else default)), needed
+            yield (
+                key,
+                VALUES.get(
+                    key.rpartition(".")[2],
+                    choose_value(kind, None if default is NODEFAULT else default),
+                ),
+                needed,
+            )
 
 
 def choose_value(kind: Any, default: Any) -> Any:
@@ -299,9 +380,14 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
     accepted = set()
     for key, value, needed in list_canaries(inspect.type_info(Scenario), default=usual):
         try:
-            release, _ = publish(site, site_config=usual, settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)])
+            release, _ = publish(
+                site,
+                site_config=usual,
+                settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)],
+            )
         except InvalidConfig:
             continue
+
         accepted.add(key)
         scenario = read_site_scenario(site)
         given = look_up(scenario, key)
@@ -309,20 +395,31 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
         table, _, rest = key.partition(".")
         costs = read_policy(site, release).cost_model
         if table == "topology":
-            tier: Any = {"edge": "edge", "edges": "edge", "wan": "edge", "cloud": "cloud"}.get(rest.partition(".")[0], "device")
+            tier: Any = {"edge": "edge", "edges": "edge", "wan": "edge", "cloud": "cloud"}.get(
+                rest.partition(".")[0], "device"
+            )
             assert look_up(configure(tier, release.site_config), key) == given, key
             fresh = make_general_policy(reference, scenario).cost_model
-            assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
+            # Nodes report their cores.
+            assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key
         elif key == "site.max_drift":
-            assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift == value
+            assert (
+                LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift
+                == value
+            )
         elif table in ("workload", "goals", "lossy"):
-            assert SiteConfigurator.read_limits(release.site_config) != SiteConfigurator.read_limits(first.site_config), key
+            assert SiteConfigurator.read_limits(
+                release.site_config
+            ) != SiteConfigurator.read_limits(first.site_config), key
         elif table == "site" or key == "fit.data.private":
-            assert configure("device", release.site_config) != configure("device", first.site_config), key
+            assert configure("device", release.site_config) != configure(
+                "device", first.site_config
+            ), key
         elif key == "codecs":
             assert value[-1] in {decision.codec for decision in costs.decisions}, key
         elif table not in READ_BY_COMMANDS:
             assert look_up(costs, key) == value != look_up(usual_costs, key), key
+
     assert accepted >= {
         "objective.miss",
         "topology.uplink.rate.sigma",
@@ -332,13 +429,21 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
         "fit.rounds",
         "topology.edge.tenancy.tenants",
     }
-    assert not accepted & {"profile", "workload.arrivals", "topology.uplink.rate.path", "fit.folder", "workload.rate_per_s"}
+    assert not accepted & {
+        "profile",
+        "workload.arrivals",
+        "topology.uplink.rate.path",
+        "fit.folder",
+        "workload.rate_per_s",
+    }
 
 
 # ---------------------------------------------------------------- releases
 
 
-def test_the_owner_prints_edits_releases_and_rolls_back_the_site_config(site: Path, run_here: RunHere) -> None:
+def test_the_owner_prints_edits_releases_and_rolls_back_the_site_config(
+    site: Path, run_here: RunHere
+) -> None:
     def run(*arguments: str) -> Any:
         return run_here(*arguments, "--no-wait", "--site", str(site), cwd=site)
 
@@ -358,13 +463,19 @@ def test_the_owner_prints_edits_releases_and_rolls_back_the_site_config(site: Pa
 
 @pytest.mark.parametrize(
     ("setting", "mode"),
-    [("workload.max_similarity=0", "direct"), ("lossy.under_pressure=[]", "direct"), ("queue_factors=[1,1,1]", "trial")],
+    [
+        ("workload.max_similarity=0", "direct"),
+        ("lossy.under_pressure=[]", "direct"),
+        ("queue_factors=[1,1,1]", "trial"),
+    ],
 )
 def test_a_limit_has_no_canary_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
     assert publish(site, settings=[setting])[1].mode == mode
 
 
-def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(site: Path, versions: list[Path]) -> None:
+def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(
+    site: Path, versions: list[Path]
+) -> None:
     policy = train(read_policy(site), 7)
     publish(site, settings=["objective.miss=5"])
     told: list[str] = []
@@ -373,7 +484,11 @@ def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(si
     publish(site, [versions[1]], mode="direct", tell=told.append)
     objective = read_policy(site).cost_model.objective
     assert (objective.miss, objective.uplink_per_byte) == (5, 1)
-    for line, words in zip(told, ("made for other weights", "uplink_per_byte: default -> 1", "follows this change"), strict=True):
+    for line, words in zip(
+        told,
+        ("made for other weights", "uplink_per_byte: default -> 1", "follows this change"),
+        strict=True,
+    ):
         assert words in line
 
 
@@ -389,13 +504,23 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
 
     monkeypatch.setattr("drlctl.operate.privacy.measure_privacy", measure_privacy)
     site = found_site(tmp_path / "site", digits_model)
-    for degrades, variants in (("[]", ["fp32"]), ('["all"]', ["fp32", "int8"]), ("[]", ["fp32", "int8"])):
-        publish(site, settings=["workload.max_similarity=0.5", f"lossy.under_pressure={degrades}"], tell=print)
+    for degrades, variants in (
+        ("[]", ["fp32"]),
+        ('["all"]', ["fp32", "int8"]),
+        ("[]", ["fp32", "int8"]),
+    ):
+        publish(
+            site,
+            settings=["workload.max_similarity=0.5", f"lossy.under_pressure={degrades}"],
+            tell=print,
+        )
         carry_out(site)
         assert attacked == variants
 
 
-def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions: list[Path]) -> None:
+def test_each_version_gets_its_own_measurements_of_privacy(
+    site: Path, versions: list[Path]
+) -> None:
     publish(site, settings=["workload.max_similarity=0.5"], tell=print)
     carry_out(site)
     assert read_policy(site).cost_model.similarity
@@ -423,7 +548,10 @@ CHANGES = st.sampled_from([(key, value) for key, values in CHOICES.items() for v
 
 
 class Owner(RuleBasedStateMachine):
-    """Gives orders, while the controller carries them out or is away.  `wanted` has the settings, and the bias of a trained policy."""
+    """Gives orders, while the controller carries them out or is away.
+
+    `wanted` has the settings, and the bias of a trained policy.
+    """
 
     def __init__(self, folder: Path, versions: list[Path]) -> None:
         super().__init__()
@@ -442,7 +570,13 @@ class Owner(RuleBasedStateMachine):
 
     @rule(changes=st.lists(CHANGES, max_size=1))
     def start_again(self, changes: list[tuple[str, Any]]) -> None:
-        release = plan_release(self.site, read_change(["net"], [f"{key}={value}" for key, value in changes]), None, print, print)
+        release = plan_release(
+            self.site,
+            read_change(["net"], [f"{key}={value}" for key, value in changes]),
+            None,
+            print,
+            print,
+        )
         prepare_site(self.site)
         if release is not None:
             release()
@@ -481,28 +615,52 @@ class Owner(RuleBasedStateMachine):
         policy = read_policy(self.site)
         if "bias" in wanted:
             assert policy.bundle.arrays["output_bias"][0] == wanted.pop("bias")
+
         text = read_site_config(self.site)
-        assert {key: json.loads(value) for key, value in list_values(text).items()} == {"extends": "local", "model": "net", **wanted}
-        assert policy.cost_model.objective.uplink_per_byte == wanted.get("objective.uplink_per_byte", 0)
-        assert policy.cost_model.compute_power.busy_watts == wanted.get("topology.compute_power.busy_watts", 7.3)
+        assert {key: json.loads(value) for key, value in list_values(text).items()} == {
+            "extends": "local",
+            "model": "net",
+            **wanted,
+        }
+        assert policy.cost_model.objective.uplink_per_byte == wanted.get(
+            "objective.uplink_per_byte", 0
+        )
+        assert policy.cost_model.compute_power.busy_watts == wanted.get(
+            "topology.compute_power.busy_watts", 7.3
+        )
         assert any(policy.cost_model.uplink_bytes) == ("workload.max_similarity" not in wanted)
-        assert SiteConfigurator.read_limits(text).max_similarity == wanted.get("workload.max_similarity", 1)
+        assert SiteConfigurator.read_limits(text).max_similarity == wanted.get(
+            "workload.max_similarity", 1
+        )
         assert configure("edge", text).topology.edge.cores == wanted.get("topology.edge.cores")
 
 
 @pytest.mark.long
-def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_nothing_that_the_owner_has_set_is_lost(
+    versions: list[Path], tmp_path_factory: pytest.TempPathFactory
+) -> None:
     limits = settings(max_examples=8, stateful_step_count=20, deadline=None)
-    run_state_machine_as_test(lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits)
+    run_state_machine_as_test(
+        lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits
+    )
 
 
 @pytest.mark.long
-def test_a_site_allows_the_actions_of_an_agent_from_the_environment(tmp_path: Path, digits_model: Path) -> None:
+def test_a_site_allows_the_actions_of_an_agent_from_the_environment(
+    tmp_path: Path, digits_model: Path
+) -> None:
     """Also after a change of the configuration."""
     scenario, profile = resolve("congested", None)
     actions = set(build_action_set_costs(scenario, profile).decisions)
     prepare_site(tmp_path, "tcp://127.0.0.1:7003", "127.0.0.1:0")
-    first, _ = publish(tmp_path, [digits_model], site_config=scenario, policy_specs={"digits-cnn": "agent.zip@0123456789ab"})
+    first, _ = publish(
+        tmp_path,
+        [digits_model],
+        site_config=scenario,
+        policy_specs={"digits-cnn": "agent.zip@0123456789ab"},
+    )
     second, _ = publish(tmp_path, settings=["workload.deadline_s=0.3"])
     for release in (first, second):
-        assert actions <= set(ReleaseFolder(tmp_path).policy(release, "digits-cnn").cost_model.decisions)
+        assert actions <= set(
+            ReleaseFolder(tmp_path).policy(release, "digits-cnn").cost_model.decisions
+        )

@@ -38,14 +38,20 @@ def times_out(client: Client, deadline_s: float | None = None) -> bool:
 @pytest.mark.usefixtures("digits_model")
 def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
     http = f"127.0.0.1:{find_free_port()}"
-    with up(tmp_path, "--model=digits-cnn", f"--set={NO_IMAGE_CODECS}", "--http", http), Client() as client:
+    with (
+        up(tmp_path, "--model=digits-cnn", f"--set={NO_IMAGE_CODECS}", "--http", http),
+        Client() as client,
+    ):
         said = run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
         assert "warning: SLO infeasible on device" in said
         until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)
         reply = client.infer(SEVEN)
         assert (reply.outcome.status, reply.classes[0].name) == ("late", "7")
-        with urllib.request.urlopen(f"http://{http}/v2/models/digits-cnn/infer", SEVEN.read_bytes()) as response:
+        with urllib.request.urlopen(
+            f"http://{http}/v2/models/digits-cnn/infer", SEVEN.read_bytes()
+        ) as response:
             body = json.load(response)
+
         assert (body["parameters"]["status"], body["prediction"]) == ("late", "7")
         assert "(late)" in run("infer", str(SEVEN))
         assert "3 requests, 3 missed; latency" in run("infer", str(SEVEN), "--rate=50", "--count=3")

@@ -14,15 +14,23 @@ from tests.drlctl.conftest import RunHere
 
 
 def test_values_take_units() -> None:
-    settings = [*list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False), "goals.period_s=7d", "name=5g"]
+    settings = [
+        *list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False),
+        "goals.period_s=7d",
+        "name=5g",
+    ]
     scenario = parse_site_config(change_site_config("", None, settings))
     assert (scenario.workload.deadline_s, scenario.name) == (0.3, "5g")
-    assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, period_s=604_800)
+    assert scenario.goals == Goals(
+        in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, period_s=604_800
+    )
 
 
 def test_files_take_units() -> None:
     text = "goals.in_time = {}\ntopology.uplink.delay_s = {}"
-    assert parse_site_config(text.format('"99%"', '"8ms"')) == parse_site_config(text.format(0.99, 0.008))
+    assert parse_site_config(text.format('"99%"', '"8ms"')) == parse_site_config(
+        text.format(0.99, 0.008)
+    )
 
 
 @pytest.mark.parametrize(
@@ -41,5 +49,7 @@ def test_files_take_units() -> None:
         ("--set goals.degrade=true", "replaced by lossy.under_pressure"),
     ],
 )
-def test_a_value_that_cannot_work_is_refused(options: str, said: str, tmp_path: Path, run_here: RunHere) -> None:
+def test_a_value_that_cannot_work_is_refused(
+    options: str, said: str, tmp_path: Path, run_here: RunHere
+) -> None:
     assert said in run_here("init", "--site", "site", *options.split(), cwd=tmp_path).stderr

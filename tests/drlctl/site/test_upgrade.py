@@ -71,12 +71,25 @@ class Machine:
         self._process: subprocess.Popen[bytes] | None = None
 
     def _describe(self) -> dict[str, Any]:
-        folders = {f"DRLCTL_{name.upper()}": str(self.home / name) for name in ("site", "machine", "models")}
-        return {"cwd": self.home, "env": ENVIRONMENT | folders | {"PYTHONPATH": str(self.installed)}}
+        folders = {
+            f"DRLCTL_{name.upper()}": str(self.home / name)
+            for name in ("site", "machine", "models")
+        }
+        return {
+            "cwd": self.home,
+            "env": ENVIRONMENT | folders | {"PYTHONPATH": str(self.installed)},
+        }
 
     def run_python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-P", *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False, **self._describe())
+        return subprocess.run(
+            command,
+            capture_output=True,
+            text=True,
+            timeout=LIMIT_S,
+            check=False,
+            **self._describe(),
+        )
 
     def run(self, *arguments: str) -> str:
         done = self.run_python("-m", "drlctl", *arguments)
@@ -87,7 +100,9 @@ class Machine:
         """Run its command, which stays the same across upgrades, as that of a service does."""
         command = [sys.executable, "-P", "-m", "drlctl", *self.arguments]
         with (self.home / "log").open("a") as log:
-            self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, **self._describe())
+            self._process = subprocess.Popen(
+                command, stdout=log, stderr=log, start_new_session=True, **self._describe()
+            )
 
     def wait_until_ready(self) -> None:
         def is_ready() -> bool:
@@ -111,7 +126,10 @@ class Machine:
             self._process.wait()
 
     def upgrade(self) -> None:
-        """Install this checkout. Its first start is killed as soon as it changes a file or logs a line."""
+        """Install this checkout.
+
+        Its first start is killed as soon as it changes a file or logs a line.
+        """
         self.stop()
         self.installed = ROOT
         before = self._list_changes()
@@ -124,15 +142,27 @@ class Machine:
 
     def _list_changes(self) -> dict[Path, object]:
         """drlctl replaces files by renaming, which changes the time of their folder."""
-        folders = [Path(folder) for top in ("site", "machine") for folder, _, _ in os.walk(self.home / top)]
+        folders = [
+            Path(folder) for top in ("site", "machine") for folder, _, _ in os.walk(self.home / top)
+        ]
         return {path: read_file_state(path) for path in (*folders, self.home / "log")}
 
     def read_status(self) -> Any:
         return json.loads(page(f"http://{self.http}/status")[1])
 
     def infer(self, model: str, values: np.ndarray, query: str = "") -> tuple[int, Any]:
-        body = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 3], "data": values.tolist()}]})
-        status, text = page(urllib.request.Request(f"http://{self.http}/v2/models/{model}/infer?{query}", body.encode()))
+        body = json.dumps(
+            {
+                "inputs": [
+                    {"name": "x", "datatype": "FP32", "shape": [1, 3], "data": values.tolist()}
+                ]
+            }
+        )
+        status, text = page(
+            urllib.request.Request(
+                f"http://{self.http}/v2/models/{model}/infer?{query}", body.encode()
+            )
+        )
         return status, json.loads(text)
 
 
@@ -151,7 +181,9 @@ class Traffic:
                 values = rng.normal(size=3).astype(np.float32)
                 status, response = self._device.infer(model, values)
                 assert status == 200, response
-                np.testing.assert_allclose(response["outputs"][0]["data"], gain * np.maximum(values, 0), rtol=1e-6)
+                np.testing.assert_allclose(
+                    response["outputs"][0]["data"], gain * np.maximum(values, 0), rtol=1e-6
+                )
             if self._stopping.wait(0.1):
                 return
 
@@ -166,7 +198,9 @@ class Traffic:
 @pytest.fixture
 def old_version(tmp_path: Path) -> Path:
     """A checkout of 0.3.0. Its features differ, so this version cannot run any of its networks."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False)
+    archive = subprocess.run(
+        ["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False
+    )
     if archive.returncode:
         pytest.skip(f"needs commit {OLD_COMMIT} in the Git history")
     folder = tmp_path / "0.3.0"
@@ -177,7 +211,9 @@ def old_version(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
-    """A running site of the old version: its first machine, with the controller and an edge, and two devices."""
+    """A running site of the old version: its first machine, with the controller and an edge, and
+    two devices.
+    """
     machines = [Machine(tmp_path / name, old_version) for name in ("first", "door", "till")]
     first, *devices = machines
     for model, gain in GAINS.items():
@@ -188,8 +224,25 @@ def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
     with contextlib.ExitStack() as stack:
         for machine in machines:
             stack.callback(machine.kill)
-        places = ("--listen", _find_address(), "--node-listen", _find_address(), "--node-http", first.http)
-        first.arguments = ("init", *GAINS, "--name", "first", "--address", "127.0.0.1", "--http", "127.0.0.1:0", *places)
+        places = (
+            "--listen",
+            _find_address(),
+            "--node-listen",
+            _find_address(),
+            "--node-http",
+            first.http,
+        )
+        first.arguments = (
+            "init",
+            *GAINS,
+            "--name",
+            "first",
+            "--address",
+            "127.0.0.1",
+            "--http",
+            "127.0.0.1:0",
+            *places,
+        )
         first.start()
         first.wait_until_ready()
 
@@ -197,7 +250,16 @@ def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
         first.run("release", "--bundle", "bundle", "--no-canary", *SETTINGS)
         token = json.loads(first.run("token", "new", "device", "--uses", "2", "--json"))["token"]
         for device in devices:
-            device.arguments = ("join", token, "--name", device.home.name, "--listen", _find_address(), "--http", device.http)
+            device.arguments = (
+                "join",
+                token,
+                "--name",
+                device.home.name,
+                "--listen",
+                _find_address(),
+                "--http",
+                device.http,
+            )
             device.start()
         for device in devices:
             device.wait_until_ready()
@@ -213,7 +275,11 @@ def assert_offloads_within_its_privacy_limit(device: Machine) -> None:
 
     def offloads() -> bool:
         status, response = device.infer("trained", values, OFFLOADED)
-        return status == 200 and response["parameters"]["computed_on"] == "edge" and response["outputs"][0]["data"] == [2, 0, 6]
+        return (
+            status == 200
+            and response["parameters"]["computed_on"] == "edge"
+            and response["outputs"][0]["data"] == [2, 0, 6]
+        )
 
     until(offloads, LIMIT_S)
     status, response = device.infer("trained", values, f"{OFFLOADED}&tenant=secret")
@@ -223,13 +289,19 @@ def assert_offloads_within_its_privacy_limit(device: Machine) -> None:
 
 def read_spent_budgets(device: Machine) -> dict[str, float]:
     goals = device.read_status()["goals"]
-    return {name: value for name, _, _, value, *_ in goals if name in ("traffic_bytes", "energy_joules")}
+    return {
+        name: value for name, _, _, value, *_ in goals if name in ("traffic_bytes", "energy_joules")
+    }
 
 
 def rename_keys(tables: dict[str, Any]) -> dict[str, Any]:
     """The configuration of 0.3.0 with the present names."""
     assert tables["goals"].pop("degrade")
-    lossy = {"always": tables["workload"].pop("allow_lossy"), "under_pressure": ["all"], "max_share": tables["goals"].pop("max_degraded")}
+    lossy = {
+        "always": tables["workload"].pop("allow_lossy"),
+        "under_pressure": ["all"],
+        "max_share": tables["goals"].pop("max_degraded"),
+    }
     return tables | {"lossy": lossy}
 
 
@@ -241,7 +313,9 @@ def read_releases(first: Machine) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in (first.home / "site/releases").glob("[0-9]*")}
 
 
-@pytest.mark.parametrize("is_controller_first", [True, False], ids=["controller first", "devices first"])
+@pytest.mark.parametrize(
+    "is_controller_first", [True, False], ids=["controller first", "devices first"]
+)
 def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first: bool) -> None:
     first, *devices = machines
     configuration = first.run("release", "--describe")
@@ -258,7 +332,9 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first:
                 traffic[machine].finish()
                 spent = read_spent_budgets(machine)
                 machine.upgrade()
-                assert all(read_spent_budgets(machine)[name] >= value > 0 for name, value in spent.items())
+                assert all(
+                    read_spent_budgets(machine)[name] >= value > 0 for name, value in spent.items()
+                )
                 assert len(spent) == 2
                 traffic[machine] = Traffic(machine, pool)
             else:
@@ -266,7 +342,9 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first:
             for device in devices:
                 assert_offloads_within_its_privacy_limit(device)
 
-        assert tomllib.loads(first.run("release", "--describe")) == rename_keys(tomllib.loads(configuration))
+        assert tomllib.loads(first.run("release", "--describe")) == rename_keys(
+            tomllib.loads(configuration)
+        )
         assert read_releases(first) == releases
         until(lambda: len(list_problems(first)) == 1, LIMIT_S)
         _follow_advice(first)
@@ -280,7 +358,9 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first:
 
 
 def _follow_advice(first: Machine) -> None:
-    """Only the trained policy gets a warning, because the other model had the pretrained one anyway."""
+    """Only the trained policy gets a warning, because the other model had the pretrained one
+    anyway.
+    """
     (warning,) = list_problems(first)
     assert warning.startswith("the policy for trained was trained by an older drlctl")
     first.run(*re.findall(r"`drlctl (release.*?)`", warning)[0].split())

@@ -1,4 +1,6 @@
-"""A site in virtual time: the real controller and the machines' real logic, with real files and frames, but no sockets and no models."""
+"""A site in virtual time: the real controller and the machines' real logic, with real files and
+frames, but no sockets and no models.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,13 @@ from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.device.ledger import load_ledger, save_ledger
-from drlctl.runtime.core.events import Instruction, KeepLimits, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.core.events import (
+    Instruction,
+    KeepLimits,
+    KeepRelease,
+    LoadRelease,
+    ReleaseLoaded,
+)
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits, decode_limits
 from drlctl.runtime.errors import InvalidRelease, MalformedMessage, NotAllowed
 from drlctl.runtime.host.job_thread import JobThread
@@ -65,17 +73,24 @@ class VirtualSite:
         """The limits in each release, by its hash."""
         self.ids = itertools.count()
         self.daemon: Daemon | None = None
-        self.router: Any = SimpleNamespace(send=self._send, sender_host="", guard=SimpleNamespace(displaced_at_s=-math.inf))
+        self.router: Any = SimpleNamespace(
+            send=self._send, sender_host="", guard=SimpleNamespace(displaced_at_s=-math.inf)
+        )
         self.router.guard.cut_off = lambda connection: self.inboxes.pop(connection, None)
         self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
         patch.setattr("time.monotonic", lambda: self.now_s)
         patch.setattr("secrets.randbelow", draw.randrange)
-        patch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf))
+        patch.setattr(
+            "shutil.disk_usage",
+            lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf),
+        )
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("drlctl.controller.candidate.parse_site_config", parse_once)
         patch.setattr("drlctl.site.site_config.parse_site_config", parse_once)
         patch.setattr(files, "write_atomically", self._write)
-        patch.setattr(JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job)))
+        patch.setattr(
+            JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job))
+        )
         patch.setattr(ReleaseFolder, "check_files", lambda *_: None)
         prepare_site(self.folder, hosts=["hub"])
         self.key = read_site_key(self.folder)
@@ -103,7 +118,8 @@ class VirtualSite:
 
     def tell(self, key: OwnKey, connection: bytes, message: Message) -> None:
         self.router.sender = self.keyring.find_holder(key.curve_public)
-        if self.router.sender is None:  # the list of keys is damaged, so the guard ends all connections
+        # The list of keys is damaged, so the guard ends all connections.
+        if self.router.sender is None:
             self.inboxes.clear()
             return
         self.daemon._answer(self.router, connection, to_frames(message))
@@ -136,11 +152,24 @@ class VirtualSite:
         key = OwnKey(self.draw.randbytes(32))
         if not self.admits(token):
             return False
-        membership = self.ask(token, JoinQuery(request_id=0, name=name, key=key.public, proof=key.sign(to_sign(token.public))))
+
+        membership = self.ask(
+            token,
+            JoinQuery(
+                request_id=0, name=name, key=key.public, proof=key.sign(to_sign(token.public))
+            ),
+        )
         machine = self.machines[name] = VirtualMachine(self, name, tier, key)
         options = NodeOptions(listen="tcp://10.0.0.1:7000")
         save_machine(
-            machine.folder, Machine(controller_key="", controller_host="hub", controller_port=1, membership=membership, options=options)
+            machine.folder,
+            Machine(
+                controller_key="",
+                controller_host="hub",
+                controller_port=1,
+                membership=membership,
+                options=options,
+            ),
         )
         machine.start()
         return True
@@ -150,7 +179,9 @@ class VirtualSite:
         manifest = StoredFile(path="manifest", sha256="0" * 64, num_bytes=1)
         model = ReleasedModel(model="net", version=str(next(self.ids)), manifest=manifest)
         folder = ReleaseFolder(self.folder)
-        stored = folder.add(Release(number=1, models=(model,), policies={}, site_config=site_config), self.key)
+        stored = folder.add(
+            Release(number=1, models=(model,), policies={}, site_config=site_config), self.key
+        )
         folder.order(stored.release.number, "direct")
         self.victims[stored.file.sha256] = victim
         self.limits[stored.file.sha256] = read_limits(site_config)
@@ -173,7 +204,11 @@ class VirtualSite:
         return self.daemon._supervisor.loaded.file.sha256 if self.daemon is not None else ""
 
     def list_unconfirmed(self) -> list[str]:
-        return [name for names in self.ask(self.key, StatusQuery(request_id=0)).unconfirmed.values() for name in names]
+        return [
+            name
+            for names in self.ask(self.key, StatusQuery(request_id=0)).unconfirmed.values()
+            for name in names
+        ]
 
     def find_problems(self) -> list[Problem]:
         return self.daemon._supervisor.find_problems(self.now_s)
@@ -233,11 +268,14 @@ class VirtualMachine:
         self._member = RunningMember(self.folder, read_machine(self.folder))
         self._record = ReleaseRecord(self.folder / "release.json")
         last = self._record.last
-        limits = decode_limits(self._record.limits, self.site.limits[last.sha256] if last else DEFAULT_LIMITS)
+        limits = decode_limits(
+            self._record.limits, self.site.limits[last.sha256] if last else DEFAULT_LIMITS
+        )
         self._releases = Releases(make_node().node, HeldRelease(last, {}, limits=limits))
         self._sent_bytes = 0
         with self._use_own_clock():
             self.ledger = load_ledger(self.folder / "ledger.json")
+
         if self._record.last is not None:
             self._record.begin_probation(self._record.last)
             self._record.end_loading(self.site.now_s)
@@ -260,12 +298,14 @@ class VirtualMachine:
                 self._follower = site.connect()
                 self._node = site.connect()
                 site.tell(self.key, self._follower, make_query(self._member.machine))
+
         self._follow_membership()
         while site.inboxes.get(self._node):
             rollout = from_frames(site.inboxes[self._node].popleft())[0]
             if rollout.limits:
                 self.received = msgspec.json.decode(rollout.limits, type=RequestLimits)
             self._perform(self._releases.on_rollout(rollout, site.now_s))
+
         self._spend()
         self._perform(self._releases.advance(site.now_s))
         if self._node in site.inboxes:
@@ -274,7 +314,9 @@ class VirtualMachine:
     def _follow_membership(self) -> None:
         inbox = self.site.inboxes.get(self._follower)
         try:
-            if membership := exchange(SimpleNamespace(monitor=None, recv=lambda: inbox.popleft() if inbox else None), None):
+            if membership := exchange(
+                SimpleNamespace(monitor=None, recv=lambda: inbox.popleft() if inbox else None), None
+            ):
                 self._member.follow(membership)
         except NotAllowed as exc:
             self._member.leave(str(exc))
@@ -284,12 +326,23 @@ class VirtualMachine:
 
     def _make_report(self) -> Message:
         own = self._member.condition
-        condition = Condition(self.instance, own.membership, {kind: text for kind, text in own.faults.items() if text})
+        condition = Condition(
+            self.instance, own.membership, {kind: text for kind, text in own.faults.items() if text}
+        )
         if self.tier == "device":
             return DeviceReport(
-                name=self.name, emulated=False, nodes=(), links=(), ended=(), release=self._releases.view, condition=condition
+                name=self.name,
+                emulated=False,
+                nodes=(),
+                links=(),
+                ended=(),
+                release=self._releases.view,
+                condition=condition,
             )
-        return NodeReport(name=self.name, tier=self.tier, release=self._releases.view, condition=condition)
+
+        return NodeReport(
+            name=self.name, tier=self.tier, release=self._releases.view, condition=condition
+        )
 
     def _perform(self, instructions: list[Instruction]) -> None:
         for instruction in instructions:
@@ -304,14 +357,21 @@ class VirtualMachine:
         error = "the disk is full" if self.folder in self.site.full_disks else ""
         if self.tier == "device" and job.ref.sha256 in self.site.unloadable:
             error = "an operator is not supported"
+
         try:
             self._record.check(job.ref)
         except InvalidRelease as exc:
             error = str(exc)
+
         if not error:
             self._record.begin_probation(job.ref)
             self._record.end_loading(self.site.now_s)
             if self.site.victims[job.ref.sha256] == self.name:
                 self.start()
                 return
-        self._perform(self._releases.on_loaded(ReleaseLoaded(ref=job.ref, error=error, at_s=self.site.now_s), {}))
+
+        self._perform(
+            self._releases.on_loaded(
+                ReleaseLoaded(ref=job.ref, error=error, at_s=self.site.now_s), {}
+            )
+        )

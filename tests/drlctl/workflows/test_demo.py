@@ -22,7 +22,9 @@ from drlctl.workflows.demo import make_quick
 def test_a_quick_demo_is_shorter_and_nothing_else() -> None:
     """A quick demo has few requests and no repetitions, and otherwise the scenario's settings."""
     scenario = load_scenario("calm")
-    scenario = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, keep_awake=False))
+    scenario = msgspec.structs.replace(
+        scenario, evaluation=msgspec.structs.replace(scenario.evaluation, keep_awake=False)
+    )
     quick = make_quick(scenario).evaluation
     assert quick.max_repeats == 0
     assert quick.num_requests < scenario.evaluation.num_requests
@@ -33,19 +35,28 @@ def test_a_quick_demo_is_shorter_and_nothing_else() -> None:
 def test_the_default_needs_no_profiling_and_offers_all_actions() -> None:
     scenario, profile = resolve("demo", None)
     actions = build_action_set_costs(scenario, profile)
-    assert actions.job.step_s == pytest.approx(load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06)
+    assert actions.job.step_s == pytest.approx(
+        load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06
+    )
     assert min(each.cuts[0] for each in actions.decisions) == 2
     assert len({(each.variant, each.exit) for each in actions.decisions}) == 6
 
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_the_stress_episode_has_its_phases_in_order_for_any_seed(seed: int, tmp_path: Path) -> None:
-    load = ["workload.rate_per_s=100", "workload.burst_rate_per_s=400", "workload.num_requests=3850"]  # lengths are then seconds
+    # Lengths are then seconds.
+    load = [
+        "workload.rate_per_s=100",
+        "workload.burst_rate_per_s=400",
+        "workload.num_requests=3850",
+    ]
     scenario = write_stress_episode(load_scenario("calm", settings=load), 32_000, 0, tmp_path)
     counts, _ = np.histogram(draw_requests(scenario.workload, seed, 1).arrival_s, [0, 5, 9, 26.5])
     assert counts == pytest.approx([500, 1600, 1750], rel=0.1)
     rates = draw_trace(scenario.topology.uplink.rate, seed, "uplink", "up")
-    assert [rates[round(at_s / GRID_S)] for at_s in (7, 13, 19, 21, 25)] == pytest.approx([32_000, 16_000, 1000, 1, 32_000])
+    assert [rates[round(at_s / GRID_S)] for at_s in (7, 13, 19, 21, 25)] == pytest.approx(
+        [32_000, 16_000, 1000, 1, 32_000]
+    )
 
 
 def test_a_silent_step_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

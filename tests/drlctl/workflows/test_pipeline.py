@@ -1,4 +1,6 @@
-"""Tests of the whole workflow: profile, train, evaluate, report, and the demo that does all of them."""
+"""Tests of the whole workflow: profile, train, evaluate, report, and the demo that does all of
+them.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ LIMIT_S = 300.0
 
 @pytest.fixture(scope="module")
 def scenario_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A scenario that takes seconds, without emulation or codecs to measure, and with long deadlines for busy hosts."""
+    """A scenario that takes seconds, without emulation or codecs to measure, and with long
+    deadlines for busy hosts.
+    """
     path = tmp_path_factory.mktemp("pipeline") / "small.toml"
     path.write_text(SCENARIO)
     return path
@@ -48,14 +52,21 @@ def scenario_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def measured(digits_model: Path, scenario_path: Path) -> dict[str, Any]:
-    """The output of `drlctl profile`.  Commands that run in the scenario's folder find that profile."""
-    done = run_cli("profile", str(scenario_path), "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent)
+    """The output of `drlctl profile`.
+
+    Commands that run in the scenario's folder find that profile.
+    """
+    done = run_cli(
+        "profile", str(scenario_path), "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent
+    )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: Path, run_here: RunHere) -> None:
+def test_step_by_step(
+    measured: dict[str, Any], scenario_path: Path, tmp_path: Path, run_here: RunHere
+) -> None:
     """Each command uses the output of the previous one, and prints one JSON value with `--json`."""
     scenario, training = str(scenario_path), tmp_path / "training"
 
@@ -79,11 +90,23 @@ def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: P
     assert summary["policies"]["learned"]["decided_by"] == {"policy": 15}
     run_path = tmp_path / "runs" / "one"
     assert (run_path / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
-    assert {path.suffix for path in (run_path / "plots").glob("timeline.*")} == {".pdf", ".png", ".svg"}
+    assert {path.suffix for path in (run_path / "plots").glob("timeline.*")} == {
+        ".pdf",
+        ".png",
+        ".svg",
+    }
     printed = run_here("report", str(run_path), "--no-html", "--json", cwd=tmp_path)
     assert json.loads(printed.stdout)["policies"] == summary["policies"]
     chosen = ("evaluate", scenario, "--policy")
-    again = run_here(*chosen, "greedy", "--out", str(tmp_path / "runs"), "--name", "one", cwd=scenario_path.parent)
+    again = run_here(
+        *chosen,
+        "greedy",
+        "--out",
+        str(tmp_path / "runs"),
+        "--name",
+        "one",
+        cwd=scenario_path.parent,
+    )
     assert again.returncode == 65
     unknown = run_here(*chosen, "guess", cwd=scenario_path.parent)
     assert unknown.returncode == 65
@@ -93,9 +116,20 @@ def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: P
 @pytest.mark.usefixtures("measured")
 @pytest.mark.timeout(LIMIT_S)
 def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
-    """The demo prints five steps, simulates the baselines, runs the agent and the best one live, and writes a report and a bundle."""
-    arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
-    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent)
+    """The demo prints five steps, simulates the baselines, runs the agent and the best one live,
+    and writes a report and a bundle.
+    """
+    arguments = (
+        "--scenario",
+        str(scenario_path),
+        "--out",
+        str(tmp_path / "runs"),
+        "--name",
+        "demo",
+    )
+    done = run_cli(
+        "demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent
+    )
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert list(result["seconds"]) == ["prepare", "train", "simulate", "live", "report"]
@@ -104,9 +138,15 @@ def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     live = result["live"]
     assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 6)
     cheapest = [name for name in simulated["policies"] if name != "learned"][:1]
-    assert live["policies"].keys() == live["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
+    assert (
+        live["policies"].keys()
+        == live["sim_to_live"]["cost_simulated"].keys()
+        == {"learned", *cheapest}
+    )
     assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
-    assert load_scenario(f"{result['run']}/live/scenario.toml").workload.arrivals, "a replay needs no --allow"
+    assert load_scenario(f"{result['run']}/live/scenario.toml").workload.arrivals, (
+        "a replay needs no --allow"
+    )
     assert "LIVE, 1 episode" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()

@@ -26,8 +26,15 @@ from tests.drlctl.processes import page, until, up
 
 LOCAL = PagesConfig(address="127.0.0.1:0")
 HOSTILE = (
-    *(f"{name}={value}" for name in Controls.__struct_fields__ for value in ("-1", "nan", "inf", "1e99", "0.5", "9" * 999, "%ff%00")),
-    *(f"rate_per_s=1&policy={name}" for name in ("os:system", "/etc/evil.py:Policy", "agent.zip", "greedy%0d%0a")),
+    *(
+        f"{name}={value}"
+        for name in Controls.__struct_fields__
+        for value in ("-1", "nan", "inf", "1e99", "0.5", "9" * 999, "%ff%00")
+    ),
+    *(
+        f"rate_per_s=1&policy={name}"
+        for name in ("os:system", "/etc/evil.py:Policy", "agent.zip", "greedy%0d%0a")
+    ),
     "rate_per_s=201",
     "__class__=1",
 )
@@ -40,16 +47,25 @@ def post(url: str, headers: dict[str, str] | None = None) -> tuple[int, str]:
 @pytest.mark.slow
 def test_the_controls_refuse_other_origins_and_hostile_values(tmp_path: Path) -> None:
     playground = Playground(load_scenario("local"), tmp_path, [], "")
-    with playground.serve() as secret, closing(HttpFrontend(LOCAL, NodeHealth(), controls=secret)) as frontend:
+    with (
+        playground.serve() as secret,
+        closing(HttpFrontend(LOCAL, NodeHealth(), controls=secret)) as frontend,
+    ):
         url = f"{frontend.address}/controls?rate_per_s=5"
         assert page(url)[0] == 405
-        for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "null"}):
+        for headers in (
+            {"Sec-Fetch-Site": "cross-site"},
+            {"Sec-Fetch-Site": "same-site"},
+            {"Origin": "null"},
+        ):
             assert post(url, headers)[0] == 403
+
         assert post(url, {"Host": "evil.example"})[0] == 421
         assert post(f"{secret[:-1]}%ff?rate_per_s=5")[0] == 404
         for query in HOSTILE:
             status, text = post(f"{frontend.address}/controls?{query}")
             assert (status, "unknown policy" in text) == (400, "policy" in query), query
+
         assert playground.controls == Controls()
         assert json.loads(post(url, {"Origin": frontend.address})[1])["rate_per_s"] == 5
 
@@ -57,9 +73,13 @@ def test_the_controls_refuse_other_origins_and_hostile_values(tmp_path: Path) ->
 @pytest.mark.slow
 def test_only_the_device_of_up_has_controls_and_they_need_its_token() -> None:
     with closing(HttpFrontend(LOCAL, NodeHealth())) as joined:
-        assert post(f"{joined.address}/controls")[0] == page(f"{joined.address}/controls.js")[0] == 404
+        assert (
+            post(f"{joined.address}/controls")[0] == page(f"{joined.address}/controls.js")[0] == 404
+        )
         assert "controls" not in page(joined.address)[1]
-    with closing(HttpStatus(LOCAL.address, NodeHealth(), "secret", more={"/controls": pytest.fail})) as public:
+    with closing(
+        HttpStatus(LOCAL.address, NodeHealth(), "secret", more={"/controls": pytest.fail})
+    ) as public:
         assert post(f"{public.address}/controls")[0] == 401
 
 
@@ -74,17 +94,26 @@ def test_the_trained_agent_returns_after_a_heuristic(tmp_path: Path, digits_mode
     with Playground(scenario, tmp_path, trained, "").serve() as url:
         for name in ("greedy", "trained agent"):
             post(f"{url}?policy={name.replace(' ', '+')}")
-            assert folder.policy(folder.read(folder.find_present()).release, scenario.model).name == name
+            assert (
+                folder.policy(folder.read(folder.find_present()).release, scenario.model).name
+                == name
+            )
 
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_budget(browser: Any, tmp_path: Path) -> None:  # noqa: F811
+def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_budget(
+    browser: Any, tmp_path: Path
+) -> None:  # noqa: F811
     def wait_for(place: str, least_bytes_per_s: float, most_bytes_per_s: float) -> None:
         def is_shown() -> bool:
             point = running.read_snapshot()["points"][-1]
             places = {action["place"] for action, _ in point["actions"]}
-            return places == {place} and point["rate_per_s"] > 0 and least_bytes_per_s <= point["uplink_bytes_per_s"] <= most_bytes_per_s
+            return (
+                places == {place}
+                and point["rate_per_s"] > 0
+                and least_bytes_per_s <= point["uplink_bytes_per_s"] <= most_bytes_per_s
+            )
 
         until(is_shown, 90)
 

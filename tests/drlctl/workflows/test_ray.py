@@ -20,7 +20,10 @@ from tests.envs.profiles import make_profile
 
 
 def train_until_the_loss(part: Part, progress: Progress) -> Trained:
-    """Train.  At half time, wait for the end on the host that is to be lost, and elsewhere for its loss."""
+    """Train.
+
+    At half time, wait for the end on the host that is to be lost, and elsewhere for its loss.
+    """
     import ray
 
     training, lost_host, after_loss = part.argument
@@ -41,13 +44,18 @@ def train_until_the_loss(part: Part, progress: Progress) -> Trained:
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("default")
 def test_a_training_survives_the_loss_of_its_host(tmp_path: Path) -> None:
-    """Two trainings on a cluster of two hosts.  One host is lost, and its training goes on on the other one from its last checkpoint."""
+    """Two trainings on a cluster of two hosts.
+
+    One host is lost, and its training goes on on the other one from its last checkpoint.
+    """
     pytest.importorskip("ray", reason="needs the extra `ray`, which .ci/run installs")
     from ray.cluster_utils import Cluster
 
     scenario, after_loss = short_scenario(20), tmp_path / "after-loss"
     os.mkfifo(after_loss)
-    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False})
+    cluster = Cluster(
+        initialize_head=True, head_node_args={"num_cpus": 1, "include_dashboard": False}
+    )
     other = cluster.add_node(num_cpus=1)
     common = Training(
         scenario=override_settings(scenario, ["training.num_envs=16"]),
@@ -56,7 +64,12 @@ def test_a_training_survives_the_loss_of_its_host(tmp_path: Path) -> None:
         config=PPOConfig(n_steps=8, n_epochs=1),
     )
     trainings = [msgspec.structs.replace(common, seed=seed) for seed in range(2)]
-    parts = [Part(f"seed {one.seed}", (one, other.node_id, str(after_loss)), tmp_path / f"seed-{one.seed}") for one in trainings]
+    parts = [
+        Part(
+            f"seed {one.seed}", (one, other.node_id, str(after_loss)), tmp_path / f"seed-{one.seed}"
+        )
+        for one in trainings
+    ]
     steps: list[tuple[str, float]] = []
     half: set[str] = set()
 
@@ -70,12 +83,22 @@ def test_a_training_survives_the_loss_of_its_host(tmp_path: Path) -> None:
                 after_loss.unlink()
 
     try:
-        done = {part.name for part, _ in spread(train_until_the_loss, parts, ray=cluster.address, progress=follow)}
+        done = {
+            part.name
+            for part, _ in spread(train_until_the_loss, parts, ray=cluster.address, progress=follow)
+        }
     finally:
         cluster.shutdown()
     assert done == {"seed 0", "seed 1"}
     (lost,) = [step.split(": ")[0] for step, _ in steps if "worker was lost" in step]
-    later = [step for step, _ in steps[[step for step, _ in steps].index(f"{lost}: its worker was lost, so it goes on elsewhere") :]]
+    later = [
+        step
+        for step, _ in steps[
+            [step for step, _ in steps].index(
+                f"{lost}: its worker was lost, so it goes on elsewhere"
+            ) :
+        ]
+    ]
     assert not [step for step in later if step.startswith(f"{lost}: 0 decisions")]
     for part in parts:
         assert part.folder is not None

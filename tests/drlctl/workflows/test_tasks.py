@@ -35,7 +35,8 @@ FROZEN = {
     "drlctl/ThinUplink-v0": ("ea1571ce023a", 2.77, 0.5833),
     AGGREGATION: ("3a64eee14c81", 5.023, 0.6991),
 }
-"""Task -> the digest of its definition, and the cost and mean absolute observation of a random agent.
+"""Task -> the digest of its definition, and the cost and mean absolute observation of a random
+agent.
 
 Do not edit an entry. If a task has to change, raise its version, and replace the entry.
 """
@@ -79,17 +80,26 @@ def test_greedy_and_every_constant_action_are_well_behind_the_reference(task_id:
 @pytest.mark.parametrize(
     ("task_id", "is_kept"),
     [
-        pytest.param("drlctl/Placement-v0", lambda decision: decision.cuts[0] > 0, id="partition point"),
+        pytest.param(
+            "drlctl/Placement-v0", lambda decision: decision.cuts[0] > 0, id="partition point"
+        ),
         pytest.param("drlctl/EarlyExit-v0", lambda decision: decision.exit == 2, id="exit"),
-        pytest.param("drlctl/PrivateSplit-v0", lambda decision: decision.variant == "int8", id="variant"),
+        pytest.param(
+            "drlctl/PrivateSplit-v0", lambda decision: decision.variant == "int8", id="variant"
+        ),
     ],
 )
 def test_the_reference_needs_each_kind_of_action(task_id: str, is_kept: Any) -> None:
     """For tau, the test of constant actions shows that."""
     scenario, profile, decisions = load_task(task_id)
     fewer = build_cost_model(profile, scenario, tuple(filter(is_kept, decisions)))
-    episodes = HeldOut(scenario, profile, decisions, len(TEST_SEEDS), split="test", first_seed=TEST_SEEDS[0])
-    assert episodes.evaluate_policy(tune_queue_price(scenario, profile, fewer)).mean() > 1.03 * TASKS[task_id].reference_cost
+    episodes = HeldOut(
+        scenario, profile, decisions, len(TEST_SEEDS), split="test", first_seed=TEST_SEEDS[0]
+    )
+    assert (
+        episodes.evaluate_policy(tune_queue_price(scenario, profile, fewer)).mean()
+        > 1.03 * TASKS[task_id].reference_cost
+    )
 
 
 @pytest.mark.parametrize("task_id", TASKS)
@@ -104,7 +114,8 @@ def test_a_task_is_a_standard_environment_with_measurements_only(task_id: str) -
     positions = STATE | {field.name: len(STATE) + index for index, field in enumerate(JOB_FIELDS)}
     order = [positions[name] for name in TASKS[task_id].measurements]
     assert order == sorted(order)
-    assert not any(STATE["latency_price"] <= position < len(STATE) for position in order)  # prices and predictions
+    # Prices and predictions.
+    assert not any(STATE["latency_price"] <= position < len(STATE) for position in order)
 
 
 @pytest.mark.parametrize("task_id", ["drlctl/ThinUplink-v0", AGGREGATION])
@@ -123,19 +134,29 @@ def test_the_score_is_that_of_the_single_environment(task_id: str) -> None:
 
     num_requests = load_task(task_id)[0].num_requests
     assert score.episode_costs[3] == pytest.approx(total / num_requests, rel=0.02)
-    assert score.gap_percent == pytest.approx(100 * (score.episode_costs.mean() / TASKS[task_id].reference_cost - 1))
+    assert score.gap_percent == pytest.approx(
+        100 * (score.episode_costs.mean() / TASKS[task_id].reference_cost - 1)
+    )
 
 
 @pytest.mark.parametrize("task_id", ["drlctl/Placement-v0", "drlctl/EarlyExit-v0", AGGREGATION])
-def test_the_single_and_the_vector_environment_have_the_same_reward_in_each_step(task_id: str) -> None:
+def test_the_single_and_the_vector_environment_have_the_same_reward_in_each_step(
+    task_id: str,
+) -> None:
     single = gymnasium.make(task_id)
     vector: Any = gymnasium.make_vec(task_id, 1, pool_size=1)
     single.reset(seed=1)
     vector.reset(seed=1)
-    assert single.get_wrapper_attr("action_masks")().shape == vector.action_masks()[0].shape == (TASKS[task_id].num_actions,)
+    assert (
+        single.get_wrapper_attr("action_masks")().shape
+        == vector.action_masks()[0].shape
+        == (TASKS[task_id].num_actions,)
+    )
 
     actions = np.random.default_rng(0).integers(TASKS[task_id].num_actions, size=(40, 1))
-    assert [vector.step(each)[1][0] for each in actions] == pytest.approx([single.step(each[0])[1] for each in actions], abs=0.01)
+    assert [vector.step(each)[1][0] for each in actions] == pytest.approx(
+        [single.step(each[0])[1] for each in actions], abs=0.01
+    )
 
 
 def test_another_scenario_keeps_the_actions_or_is_refused() -> None:
@@ -144,8 +165,13 @@ def test_another_scenario_keeps_the_actions_or_is_refused() -> None:
     assert (env.single_action_space.n, env.scenario.num_requests) == (9, 7)
     with pytest.raises(drlctl.InvalidInput, match="does not allow the action 'int8 x2 d0-e8'"):
         gymnasium.make("drlctl/ThinUplink-v0", scenario="private-split")
+
     with pytest.raises(drlctl.InvalidInput, match="has the taus"):
-        gymnasium.make(AGGREGATION, scenario=drlctl.load_scenario("aggregation", settings=["job.taus=[1,3,10,20,50]"]))
+        gymnasium.make(
+            AGGREGATION,
+            scenario=drlctl.load_scenario("aggregation", settings=["job.taus=[1,3,10,20,50]"]),
+        )
+
     with pytest.raises(drlctl.InvalidInput, match="has a fixed `view`"):
         gymnasium.make(AGGREGATION, view=())
 
@@ -166,7 +192,10 @@ def test_the_live_twin_has_the_spaces_of_its_task(task_id: str) -> None:
     short = drlctl.load_scenario(task.scenario, settings=["workload.num_requests=8"])
     simulated = gymnasium.make(task_id)
     with gymnasium.make(task.live_id, scenario=short) as env:
-        assert (env.observation_space, env.action_space) == (simulated.observation_space, simulated.action_space)
+        assert (env.observation_space, env.action_space) == (
+            simulated.observation_space,
+            simulated.action_space,
+        )
         env.reset(seed=1)
         steps = [env.step(1)]
         while not steps[-1][2]:

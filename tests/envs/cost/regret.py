@@ -10,8 +10,11 @@ from drlctl.envs.cost.action_set import TINY_COST, sample_costs
 from drlctl.envs.cost.model import CostModel
 
 
-def regret(cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int) -> tuple[float, float]:
-    """Mean and largest relative regret of the decisions `chosen` against all decisions, over `samples` states drawn from `seed`.
+def regret(
+    cost_model: CostModel, chosen: Sequence[int], samples: int, seed: int
+) -> tuple[float, float]:
+    """Mean and largest relative regret of the decisions `chosen` against all decisions, over
+    `samples` states drawn from `seed`.
 
     The relative regret is (best cost of `chosen` - best cost of all) / best cost of all.
     """

@@ -39,18 +39,45 @@ def action_set() -> CostModel:
     return build_action_set(MODEL)
 
 
-def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: int, seed: int, priced: bool) -> np.ndarray:
-    """Relative regret in each sampled state, computed from float64 predictions and the objective's terms."""
+def brute_force_regret(
+    model: CostModel, chosen: tuple[Decision, ...], samples: int, seed: int, priced: bool
+) -> np.ndarray:
+    """Relative regret in each sampled state, computed from float64 predictions and the objective's
+    terms.
+    """
     rng = np.random.default_rng(seed)
-    raw, prices, objective = sample_states(model, samples, rng), sample_prices(model, samples, rng), model.objective
+    raw, prices, objective = (
+        sample_states(model, samples, rng),
+        sample_prices(model, samples, rng),
+        model.objective,
+    )
     device_price, sending_price, edge_price = prices.per_s[:, :, None] * priced
-    prediction, factor = Predictor(model).predict(raw), {name: factors[:, None] for name, factors in prices.factors.items()}
-    deadline_s, miss, error = raw.deadline_s[:, None], prediction.miss, np.array(model.expected_error)
-    cost = factor["latency"] * objective.latency_per_s * np.minimum(prediction.latency_s, deadline_s)
-    cost = cost + factor["miss"] * objective.miss * miss + factor["error"] * objective.error * (miss + (1 - miss) * error)
-    cost = cost + factor["energy"] * objective.energy_per_joule * prediction.energy_joules  # other weights are 0 in the fixed scenario
+    prediction, factor = (
+        Predictor(model).predict(raw),
+        {name: factors[:, None] for name, factors in prices.factors.items()},
+    )
+    deadline_s, miss, error = (
+        raw.deadline_s[:, None],
+        prediction.miss,
+        np.array(model.expected_error),
+    )
+    cost = (
+        factor["latency"] * objective.latency_per_s * np.minimum(prediction.latency_s, deadline_s)
+    )
+    cost = (
+        cost
+        + factor["miss"] * objective.miss * miss
+        + factor["error"] * objective.error * (miss + (1 - miss) * error)
+    )
+
+    # Other weights are 0 in the fixed scenario.
+    cost = cost + factor["energy"] * objective.energy_per_joule * prediction.energy_joules
     cost = cost + device_price * np.array(model.device_s) + edge_price * np.array(model.edge_s)
-    cost = np.where(prediction.allowed, cost + sending_price * np.minimum(prediction.sending_s, deadline_s), np.inf)
+    cost = np.where(
+        prediction.allowed,
+        cost + sending_price * np.minimum(prediction.sending_s, deadline_s),
+        np.inf,
+    )
     members = [model.find(decision) for decision in chosen]
     losses: np.ndarray = cost[:, members].min(axis=1) / cost.min(axis=1) - 1
     return losses
@@ -58,10 +85,15 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
 
 @pytest.mark.long
 def test_coverage_against_brute_force(action_set: CostModel) -> None:
-    """The action set's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
+    """The action set's mean regret over 10,000 new states is at most 0.5 %, with and without prices
+    on shared resources.
+    """
     assert len(action_set.decisions) < MODEL.num_decisions
     for priced in (True, False):
-        assert brute_force_regret(MODEL, action_set.decisions, 10_000, seed=777, priced=priced).mean() <= 0.005
+        assert (
+            brute_force_regret(MODEL, action_set.decisions, 10_000, seed=777, priced=priced).mean()
+            <= 0.005
+        )
 
 
 @pytest.mark.slow
@@ -77,7 +109,9 @@ def test_reported_regret_is_brute_forces(action_set: CostModel) -> None:
 
 @pytest.mark.parametrize("limit", [6, 8, 12, MAX_DECISIONS])
 def test_always_included_and_within_the_limit(limit: int) -> None:
-    """Every action set has device-, edge- and cloud-only for the full fp32 model, and device-only for every exit."""
+    """Every action set has device-, edge- and cloud-only for the full fp32 model, and device-only
+    for every exit.
+    """
     decisions = build_action_set(MODEL, limit=limit, samples=2000).decisions
     assert len(decisions) <= limit
     assert len(set(decisions)) == len(decisions)
@@ -89,7 +123,10 @@ def test_always_included_and_within_the_limit(limit: int) -> None:
 def test_more_members_lose_less() -> None:
     """Mean regret falls as the limit rises."""
     action_sets = [build_action_set(MODEL, limit=limit, samples=2000) for limit in (5, 6, 7, 8, 16)]
-    regrets = [regret(MODEL, [MODEL.find(decision) for decision in each.decisions], 2000, seed=1)[0] for each in action_sets]
+    regrets = [
+        regret(MODEL, [MODEL.find(decision) for decision in each.decisions], 2000, seed=1)[0]
+        for each in action_sets
+    ]
     assert regrets == sorted(regrets, reverse=True)
     assert regrets[0] > 10 * regrets[-1]
 
@@ -99,7 +136,13 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     """Lazy greedy selection chooses the same members as evaluating all gains in every step."""
     model = build_cost_model(make_profile(), make_fixed_scenario(), MODEL.decisions[:67])
     chosen = list_always_included(model)
-    relative = np.stack([brute_force_regret(model, (decision,), 600, 0, priced=True) for decision in model.decisions], axis=1)
+    relative = np.stack(
+        [
+            brute_force_regret(model, (decision,), 600, 0, priced=True)
+            for decision in model.decisions
+        ],
+        axis=1,
+    )
     lazy = set(_cover(relative.T, chosen, 9))
     while len(chosen) < 9:
         best = relative[:, chosen].min(axis=1)
@@ -122,12 +165,24 @@ def test_the_same_arguments_give_the_same_action_set(action_set: CostModel) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in list_shipped_scenarios() if load_scenario(name).model in list_shipped_profiles()])
+@pytest.mark.parametrize(
+    "name",
+    [
+        name
+        for name in list_shipped_scenarios()
+        if load_scenario(name).model in list_shipped_profiles()
+    ],
+)
 def test_an_action_means_the_same_on_every_split(name: str) -> None:
-    """Cost models for both splits have the same decisions in the same order, with different accuracies."""
-    scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has only the demo's job
+    """Cost models for both splits have the same decisions in the same order, with different
+    accuracies.
+    """
+    # The shipped profile has only the demo's job.
+    scenario = msgspec.structs.replace(load_scenario(name), job=None)
     profile = load_shipped_profile(scenario.model)
-    validation, test = (build_action_set_costs(scenario, profile, split) for split in ("validation", "test"))
+    validation, test = (
+        build_action_set_costs(scenario, profile, split) for split in ("validation", "test")
+    )
     assert test.decisions == validation.decisions
     assert test == build_cost_model(profile, scenario, validation.decisions, "test") != validation
 
@@ -136,10 +191,20 @@ def test_digest_is_of_the_decisions_and_their_order(action_set: CostModel) -> No
     """The digest depends on the members and their order, and stays the same across versions."""
     decisions = action_set.decisions
     copy = msgspec.json.decode(msgspec.json.encode(action_set), type=CostModel)
-    assert hash_decisions(copy.decisions) == hash_decisions(action_set.decisions) == hash_decisions(list(decisions))
-    assert hash_decisions(decisions[::-1]) != hash_decisions(action_set.decisions) != hash_decisions(decisions[:-1])
+    assert (
+        hash_decisions(copy.decisions)
+        == hash_decisions(action_set.decisions)
+        == hash_decisions(list(decisions))
+    )
+    assert (
+        hash_decisions(decisions[::-1])
+        != hash_decisions(action_set.decisions)
+        != hash_decisions(decisions[:-1])
+    )
     known = (Decision(model="m", variant="fp32", cuts=(0, 2), exit=0),)
-    assert hash_decisions(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
+    assert (
+        hash_decisions(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
+    )
 
 
 def test_sampled_states_are_plausible() -> None:
@@ -150,7 +215,11 @@ def test_sampled_states_are_plausible() -> None:
     assert 2.5e7 < raw.uplink_rate_bytes_per_s.max() <= 5e7
     assert deadline_s / 2 <= raw.deadline_s.min()
     assert raw.deadline_s.max() <= 2 * deadline_s
-    for backlog_s in (raw.device_backlog_s, raw.edge_backlog_s, raw.uplink_outstanding_bytes / raw.uplink_rate_bytes_per_s):
+    for backlog_s in (
+        raw.device_backlog_s,
+        raw.edge_backlog_s,
+        raw.uplink_outstanding_bytes / raw.uplink_rate_bytes_per_s,
+    ):
         assert 0.4 < (backlog_s == 0).mean() < 0.6
         assert backlog_s.max() <= 2 * deadline_s * (1 + 1e-12)
     assert 0.9 < raw.edge_reachable.mean() < 1.0
@@ -171,7 +240,10 @@ def test_a_new_term_without_a_weight_leaves_the_action_set(monkeypatch: pytest.M
 def test_a_term_with_a_weight_plays_a_part() -> None:
     """Another weight of the objective changes the action set."""
     model = msgspec.structs.replace(MODEL, objective=Objective(wan_per_byte=1e-3))
-    assert build_action_set(model, limit=12, samples=2000).decisions != build_action_set(MODEL, limit=12, samples=2000).decisions
+    assert (
+        build_action_set(model, limit=12, samples=2000).decisions
+        != build_action_set(MODEL, limit=12, samples=2000).decisions
+    )
 
 
 def test_without_a_weight_of_latency_the_queues_still_have_a_price() -> None:
@@ -190,7 +262,11 @@ def test_impossible_requests_are_refused() -> None:
 
 def test_a_cost_model_without_the_usual_members_has_a_action_set() -> None:
     """An action set can be built if none of the required members exists."""
-    remote = MODEL.restrict([d for d in MODEL.decisions if d.variant == "int8" and d.cuts[0] < MODEL.exit_ends[d.exit]][:20])
+    remote = MODEL.restrict(
+        [d for d in MODEL.decisions if d.variant == "int8" and d.cuts[0] < MODEL.exit_ends[d.exit]][
+            :20
+        ]
+    )
     action_set = build_action_set(remote, limit=4, samples=500)
     assert 1 <= len(action_set.decisions) <= 4
 
@@ -203,14 +279,23 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     model = build_cost_model(profile, make_fixed_scenario())
     action_set = build_action_set(model, samples=2000)
     assert len(action_set.decisions) <= MAX_DECISIONS
-    assert regret(model, [model.find(one) for one in action_set.decisions], 2000, seed=1_000_003)[0] <= 0.005
+    assert (
+        regret(model, [model.find(one) for one in action_set.decisions], 2000, seed=1_000_003)[0]
+        <= 0.005
+    )
     assert model.num_decisions == 1892
 
 
 @pytest.mark.slow
 def test_degradation_keeps_each_variant_and_exact_partitions_although_losses_seem_free() -> None:
     scenario, profile = resolve("congested", None)
-    every = build_cost_model(profile, msgspec.structs.replace(scenario, lossy=LossyConfig(under_pressure=("all",))))
-    chosen = build_general_action_set(msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10).decisions
-    assert {each.variant for each in chosen if each.cuts == (0, profile.num_stages)} == set(profile.variants)
+    every = build_cost_model(
+        profile, msgspec.structs.replace(scenario, lossy=LossyConfig(under_pressure=("all",)))
+    )
+    chosen = build_general_action_set(
+        msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10
+    ).decisions
+    assert {each.variant for each in chosen if each.cuts == (0, profile.num_stages)} == set(
+        profile.variants
+    )
     assert sum(not find_techniques(profile, each) for each in chosen) > 3

@@ -1,4 +1,7 @@
-"""Cascades in the cost model and in the simulator. The first step is int8, and a quarter of the examples escalates."""
+"""Cascades in the cost model and in the simulator.
+
+The first step is int8, and a quarter of the examples escalates.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,15 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Cores
-from tests.envs.profiles import DEVICE_STAGE_S, HEAD_S, make_fixed_scenario, make_profile, with_cascade, with_cores, with_files
+from tests.envs.profiles import (
+    DEVICE_STAGE_S,
+    HEAD_S,
+    make_fixed_scenario,
+    make_profile,
+    with_cascade,
+    with_cores,
+    with_files,
+)
 from tests.envs.simulation.event_driven.episodes import run_episode
 
 SCENARIO = replace(make_fixed_scenario(), codecs=(), lossy=LossyConfig(agreement=0.99))
@@ -29,13 +40,20 @@ def test_a_cascade_pays_for_its_first_step_and_for_the_share_that_escalates() ->
     assert costs.exit_path_share == (0.75, 0.25) * 2
     assert costs.mean("device_s") == pytest.approx([FULL_S / 2, FULL_S / 2 + FULL_S / 4])
     assert costs.mean("edge_s") == pytest.approx([FULL_S / 6 / 4, 0])
-    assert costs.mean("uplink_bytes") == pytest.approx([PROFILE.variants["fp32"].cut_bytes[0] / 4, 0])
+    assert costs.mean("uplink_bytes") == pytest.approx(
+        [PROFILE.variants["fp32"].cut_bytes[0] / 4, 0]
+    )
     assert Predictor(costs).uses["uplink"][:, 0].tolist() == [0, 1, 0, 0]
 
 
 def test_cascades_are_actions_only_with_a_target() -> None:
     assert TO_EDGE in build_cost_model(PROFILE, SCENARIO)
-    assert not any(each.first for each in build_cost_model(PROFILE, replace(SCENARIO, lossy=LossyConfig(always=("all",)))).decisions)
+    assert not any(
+        each.first
+        for each in build_cost_model(
+            PROFILE, replace(SCENARIO, lossy=LossyConfig(always=("all",)))
+        ).decisions
+    )
 
 
 def test_each_step_follows_the_speed_of_its_own_variant() -> None:
@@ -53,8 +71,12 @@ def test_a_measured_escalation_rate_replaces_that_of_the_build() -> None:
 
 
 def test_the_simulated_device_escalates_the_risky_requests() -> None:
-    workload = replace(SCENARIO.workload, num_requests=200, rate_per_s=2.0, burst_rate_per_s=2.0, deadline_s=5.0)
-    outcomes = run_episode(replace(SCENARIO, workload=workload), PROFILE, 0, [TO_EDGE] * 200).outcomes
+    workload = replace(
+        SCENARIO.workload, num_requests=200, rate_per_s=2.0, burst_rate_per_s=2.0, deadline_s=5.0
+    )
+    outcomes = run_episode(
+        replace(SCENARIO, workload=workload), PROFILE, 0, [TO_EDGE] * 200
+    ).outcomes
     escalated = [each for each in outcomes if not each.losses]
     assert {each.losses for each in outcomes} == {"", "int8, cascade"}
     assert {each.decision for each in escalated} == {replace(TO_EDGE, first=None)}

@@ -14,7 +14,11 @@ from drlctl.envs.observation_batch import RawState
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
 WEIGHTS = Objective(latency_per_s=3.0, miss=99.0, error=1.0)
-MODEL = replace(build_cost_model(make_profile(), make_fixed_scenario()), objective=WEIGHTS, queue_factors=(2.0, 0.0, 0.0))
+MODEL = replace(
+    build_cost_model(make_profile(), make_fixed_scenario()),
+    objective=WEIGHTS,
+    queue_factors=(2.0, 0.0, 0.0),
+)
 IS_LOCAL = MODEL.mean("uplink_bytes") == 0
 DEVICE_S = MODEL.mean("device_s")
 
@@ -35,10 +39,15 @@ def observe(rate_per_s: float, backlog_s: float, deadline_s: float) -> RawState:
 
 
 def test_a_second_costs_a_third_of_the_latency_and_a_share_of_a_worse_answer() -> None:
-    """A miss costs 100, and a slow, wrong prediction 3 * 4 + 1 + 3 = 16.  Their geometric mean is 40."""
+    """A miss costs 100, and a slow, wrong prediction 3 * 4 + 1 + 3 = 16.
+
+    Their geometric mean is 40.
+    """
     deadline_s = np.array([4.0])
     assert price_delay(WEIGHTS, 100.0, deadline_s) == pytest.approx(1 + 0.2 * 40 / 4)
-    assert price_delay(WEIGHTS, 100.0, deadline_s, num_arriving=10.0) == pytest.approx(1 + 8 * 0.2 * 40 / 4)
+    assert price_delay(WEIGHTS, 100.0, deadline_s, num_arriving=10.0) == pytest.approx(
+        1 + 8 * 0.2 * 40 / 4
+    )
 
 
 def test_the_device_also_charges_misses_as_its_backlog_nears_the_deadline() -> None:
@@ -49,7 +58,9 @@ def test_the_device_also_charges_misses_as_its_backlog_nears_the_deadline() -> N
 
 
 def test_an_overloaded_device_still_computes_what_would_otherwise_be_missed() -> None:
-    saved_per_s = ((3 * MODEL.deadline_s + 100 - MODEL.mean("expected_error"))[IS_LOCAL] / DEVICE_S[IS_LOCAL]).max()
+    saved_per_s = (
+        (3 * MODEL.deadline_s + 100 - MODEL.mean("expected_error"))[IS_LOCAL] / DEVICE_S[IS_LOCAL]
+    ).max()
     prices = price_queues(MODEL, observe(5000.0, 0.05, 0.2))
     np.testing.assert_allclose(prices, 0.45 * saved_per_s * DEVICE_S)
     assert prices[IS_LOCAL].min() < 50
@@ -58,7 +69,10 @@ def test_an_overloaded_device_still_computes_what_would_otherwise_be_missed() ->
 @pytest.mark.parametrize("rate_per_s", [0.5, 5000.0])
 def test_the_price_of_a_goal_acts_like_the_weight_of_a_miss(rate_per_s: float) -> None:
     raw = observe(rate_per_s, 0.05, 0.2)
-    by_weight = price_queues(replace(MODEL, objective=replace(WEIGHTS, miss=99.0 + 2 * (3 * MODEL.deadline_s + 100))), raw)
+    by_weight = price_queues(
+        replace(MODEL, objective=replace(WEIGHTS, miss=99.0 + 2 * (3 * MODEL.deadline_s + 100))),
+        raw,
+    )
     raw.prices = np.array([[2.0], [0.0], [0.0]])
     np.testing.assert_allclose(price_queues(MODEL, raw), by_weight)
 
@@ -67,4 +81,6 @@ def test_under_a_privacy_limit_the_device_is_worth_the_offloads_that_it_enables(
     private = MODEL.restrict([each for each in MODEL.decisions if each.cuts[0] > 0])
     device_s = private.mean("device_s")
     saved = 100 + 3 * private.deadline_s - private.mean("expected_error")
-    np.testing.assert_allclose(price_queues(private, observe(1000.0, 3.0, 4.0)), 0.45 * max(saved / device_s) * device_s)
+    np.testing.assert_allclose(
+        price_queues(private, observe(1000.0, 3.0, 4.0)), 0.45 * max(saved / device_s) * device_s
+    )

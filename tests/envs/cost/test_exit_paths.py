@@ -39,8 +39,17 @@ def model(scenario: Scenario) -> CostModel:
     return build_cost_model(make_rich_profile(scenario), scenario)
 
 
-def decision(p: int, q: int, exit: int = 2, codec: str = "identity", early_exit: bool = True) -> Decision:
-    return Decision(model="digits-cnn", variant="fp32", cuts=(p, q), exit=exit, codec=codec, early_exit=early_exit)
+def decision(
+    p: int, q: int, exit: int = 2, codec: str = "identity", early_exit: bool = True
+) -> Decision:
+    return Decision(
+        model="digits-cnn",
+        variant="fp32",
+        cuts=(p, q),
+        exit=exit,
+        codec=codec,
+        early_exit=early_exit,
+    )
 
 
 def test_shares_are_fractions_of_the_examples(scenario: Scenario) -> None:
@@ -49,15 +58,25 @@ def test_shares_are_fractions_of_the_examples(scenario: Scenario) -> None:
     digits = profile.variants["fp32"].exit_taken["test"]
     shares = [exit_path.share for exit_path in list_exit_paths(profile, decision(2, 5), "test")]
     assert shares == pytest.approx([digits.count(exit) / NUM_EXAMPLES for exit in "012"])
-    shares = [exit_path.share for exit_path in list_exit_paths(profile, decision(2, 5, exit=1), "test")]
-    assert shares == pytest.approx([digits.count("0") / NUM_EXAMPLES, 1 - digits.count("0") / NUM_EXAMPLES])
+    shares = [
+        exit_path.share for exit_path in list_exit_paths(profile, decision(2, 5, exit=1), "test")
+    ]
+    assert shares == pytest.approx(
+        [digits.count("0") / NUM_EXAMPLES, 1 - digits.count("0") / NUM_EXAMPLES]
+    )
 
 
 def test_an_exit_path_uses_only_stages_before_its_exit(scenario: Scenario) -> None:
     """An exit path uses only the stages and links before its exit."""
     first, second, third = list_exit_paths(make_rich_profile(scenario), decision(4, 5), "test")
     assert first.device_s == pytest.approx(sum(DEVICE_STAGE_S[:3]) + HEAD_S)
-    assert (first.edge_s, first.cloud_s, first.uplink_bytes, first.wan_bytes, first.leakage) == (0, 0, 0, 0, 0)
+    assert (first.edge_s, first.cloud_s, first.uplink_bytes, first.wan_bytes, first.leakage) == (
+        0,
+        0,
+        0,
+        0,
+        0,
+    )
     assert second.device_s == pytest.approx(sum(DEVICE_STAGE_S[:4]) + HEAD_S)
     assert second.edge_s == pytest.approx((DEVICE_STAGE_S[4] + HEAD_S) / 6)
     assert (second.uplink_bytes, second.wan_bytes) == (16384 + HEADER_BYTES, 0)
@@ -73,11 +92,15 @@ def test_a_codec_takes_time_where_it_is_used_and_saves_bytes(scenario: Scenario)
     (plain,) = list_exit_paths(profile, decision(2, 5, early_exit=False), "test")
     (coded,) = list_exit_paths(profile, decision(2, 5, codec="int8+zstd", early_exit=False), "test")
     assert coded.device_s - plain.device_s == pytest.approx(codec.encode_s["device"][2])
-    assert coded.edge_s - plain.edge_s == pytest.approx(codec.decode_s["edge"][2] + codec.encode_s["edge"][5])
+    assert coded.edge_s - plain.edge_s == pytest.approx(
+        codec.decode_s["edge"][2] + codec.encode_s["edge"][5]
+    )
     assert coded.cloud_s - plain.cloud_s == pytest.approx(codec.decode_s["cloud"][5])
     assert (coded.uplink_bytes, coded.wan_bytes) == (codec.cut_bytes[2], codec.cut_bytes[5])
     assert coded.expected_error > plain.expected_error
-    (relayed,) = list_exit_paths(profile, decision(3, 3, codec="int8+zstd", early_exit=False), "test")
+    (relayed,) = list_exit_paths(
+        profile, decision(3, 3, codec="int8+zstd", early_exit=False), "test"
+    )
     assert relayed.edge_s == 0
     assert relayed.uplink_bytes == relayed.wan_bytes == codec.cut_bytes[3]
     (home,) = list_exit_paths(profile, decision(7, 7, codec="int8+zstd", early_exit=False), "test")
@@ -88,32 +111,68 @@ def test_a_lossless_codec_keeps_answers(scenario: Scenario) -> None:
     """A codec changes answers only if it is lossy and the activations cross a link."""
     profile = make_rich_profile(scenario)
     plain = find_correct_predictions(profile, decision(2, 5), 2, "test")
-    assert (find_correct_predictions(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain).all()
-    assert not (find_correct_predictions(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain).all()
-    assert (find_correct_predictions(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain).all()
+    assert (
+        find_correct_predictions(profile, decision(2, 5, codec="identity+lz4"), 2, "test") == plain
+    ).all()
+    assert not (
+        find_correct_predictions(profile, decision(2, 5, codec="int8+zstd"), 2, "test") == plain
+    ).all()
+    assert (
+        find_correct_predictions(profile, decision(7, 7, codec="int8+zstd"), 2, "test") == plain
+    ).all()
 
 
 @pytest.mark.slow
 def test_predictions_are_means_over_exit_paths(model: CostModel) -> None:
     """Predictions for an early-exit decision are the weighted means over its exit paths."""
     raw = RawState.from_observations(
-        [make_observation(), make_observation(edge__backlog_s=0.2), make_observation(uplink__rate_bytes_per_s=5e4)]
+        [
+            make_observation(),
+            make_observation(edge__backlog_s=0.2),
+            make_observation(uplink__rate_bytes_per_s=5e4),
+        ]
     )
-    chosen = model.restrict([decision(2, 5), decision(4, 5, codec="int8+zstd"), decision(0, 5, exit=1), decision(7, 7, early_exit=False)])
+    chosen = model.restrict(
+        [
+            decision(2, 5),
+            decision(4, 5, codec="int8+zstd"),
+            decision(0, 5, exit=1),
+            decision(7, 7, early_exit=False),
+        ]
+    )
     mixed = Predictor(chosen).predict(raw)
     for index in range(chosen.num_decisions):
-        exit_paths = [exit_path for exit_path, of in enumerate(chosen.exit_path_decision) if of == index]
+        exit_paths = [
+            exit_path for exit_path, of in enumerate(chosen.exit_path_decision) if of == index
+        ]
         alone = []
         for exit_path in exit_paths:
             shares = tuple(
-                float(other == exit_path) if other in exit_paths else share for other, share in enumerate(chosen.exit_path_share)
+                float(other == exit_path) if other in exit_paths else share
+                for other, share in enumerate(chosen.exit_path_share)
             )
-            alone.append(Predictor(msgspec.structs.replace(chosen, exit_path_share=shares)).predict(raw))
-        for name in ("latency_s", "miss", "cost", "energy_joules", "device_s", "uplink_s", "edge_s", "wan_s", "cloud_s"):
+            alone.append(
+                Predictor(msgspec.structs.replace(chosen, exit_path_share=shares)).predict(raw)
+            )
+
+        for name in (
+            "latency_s",
+            "miss",
+            "cost",
+            "energy_joules",
+            "device_s",
+            "uplink_s",
+            "edge_s",
+            "wan_s",
+            "cloud_s",
+        ):
             expected = sum(
-                chosen.exit_path_share[exit_path] * getattr(one, name)[:, index] for exit_path, one in zip(exit_paths, alone, strict=True)
+                chosen.exit_path_share[exit_path] * getattr(one, name)[:, index]
+                for exit_path, one in zip(exit_paths, alone, strict=True)
             )
-            np.testing.assert_allclose(getattr(mixed, name)[:, index], expected, rtol=1e-9, atol=1e-12)
+            np.testing.assert_allclose(
+                getattr(mixed, name)[:, index], expected, rtol=1e-9, atol=1e-12
+            )
 
 
 def test_restricting_keeps_exit_paths_together(model: CostModel) -> None:
@@ -122,14 +181,20 @@ def test_restricting_keeps_exit_paths_together(model: CostModel) -> None:
     fewer = model.restrict(chosen)
     assert fewer.exit_path_decision == (0, 0, 0, 1, 2, 2, 2)
     for fact in FACTS:
-        assert fewer.mean(fact) == pytest.approx([model.mean(fact)[model.find(one)] for one in chosen])
+        assert fewer.mean(fact) == pytest.approx(
+            [model.mean(fact)[model.find(one)] for one in chosen]
+        )
 
 
 def test_every_technique_is_enumerated_once(model: CostModel, scenario: Scenario) -> None:
-    """Decisions are unique, with a codec only if a link is used, and early exit only if there is an earlier exit."""
+    """Decisions are unique, with a codec only if a link is used, and early exit only if there is an
+    earlier exit.
+    """
     decisions = list_valid_decisions(make_rich_profile(scenario), TECHNIQUES)
     assert len(set(decisions)) == len(decisions) == model.num_decisions
-    assert all(one.codec == "identity" or one.cuts[0] < model.exit_ends[one.exit] for one in decisions)
+    assert all(
+        one.codec == "identity" or one.cuts[0] < model.exit_ends[one.exit] for one in decisions
+    )
     assert all(one.exit > 0 for one in decisions if one.early_exit)
 
 
@@ -138,7 +203,10 @@ def test_the_action_set_covers_techniques(model: CostModel) -> None:
     """With codecs and early exits, 64 members have a mean regret of at most 0.5 %."""
     action_set = build_action_set(model, samples=4000)
     assert len(action_set.decisions) <= 64
-    assert regret(model, [model.find(one) for one in action_set.decisions], 4000, seed=1_000_003)[0] <= 0.005
+    assert (
+        regret(model, [model.find(one) for one in action_set.decisions], 4000, seed=1_000_003)[0]
+        <= 0.005
+    )
     assert {one.codec for one in action_set.decisions} > {"identity"}
     assert any(one.early_exit for one in action_set.decisions)
 
@@ -146,7 +214,9 @@ def test_the_action_set_covers_techniques(model: CostModel) -> None:
 def test_what_was_not_measured_is_refused(scenario: Scenario) -> None:
     """Codecs and early exits that the profile lacks are refused."""
     with pytest.raises(InvalidDecision, match="codec 'fp16' was not profiled"):
-        build_cost_model(make_rich_profile(scenario), scenario, [decision(2, 5, codec="fp16", early_exit=False)])
+        build_cost_model(
+            make_rich_profile(scenario), scenario, [decision(2, 5, codec="fp16", early_exit=False)]
+        )
     with pytest.raises(InvalidProfile, match="has no early exits"):
         build_cost_model(make_profile(scenario), scenario, [decision(2, 5)])
 

@@ -1,4 +1,6 @@
-"""Tests of the owner's rules: which decisions are replaced and by what, and that no policy gains by breaking one."""
+"""Tests of the owner's rules: which decisions are replaced and by what, and that no policy gains by
+breaking one.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ DEGRADES = 'lossy.under_pressure=["all"]'
 @pytest.fixture(scope="module")
 def idle() -> ProfiledScenario:
     """`demo` with so much time that degradation is never necessary."""
-    return resolve(load_scenario("demo", settings=["workload.num_requests=12", "workload.deadline_s=5"]), None)
+    return resolve(
+        load_scenario("demo", settings=["workload.num_requests=12", "workload.deadline_s=5"]), None
+    )
 
 
 def observe(pair: ProfiledScenario) -> Observation:
@@ -51,7 +55,9 @@ def observe(pair: ProfiledScenario) -> Observation:
 
 
 def test_exactly_the_decisions_that_the_predictor_forbids_are_replaced_by_allowed_ones() -> None:
-    actions = build_action_set_costs(*resolve(load_scenario("congested", settings=[DEGRADES, 'lossy.always=["exits"]']), None))
+    actions = build_action_set_costs(
+        *resolve(load_scenario("congested", settings=[DEGRADES, 'lossy.always=["exits"]']), None)
+    )
     rng = np.random.default_rng(0)
     raw = sample_states(actions, 2000, rng)
     raw.edge_reachable = raw.cloud_reachable = 1.0
@@ -82,8 +88,12 @@ def test_a_decision_outside_the_action_set_is_replaced_too(idle: ProfiledScenari
     assert (twin.variant, twin.exit) == ("fp32", outside.exit)
 
 
-def test_a_privacy_limit_moves_the_partition_point_no_further_than_needed(idle: ProfiledScenario) -> None:
-    actions = build_cost_model(idle.profile, idle.scenario, [replace(FP32, cuts=(cut, 7)) for cut in (7, 5, 3, 2)])
+def test_a_privacy_limit_moves_the_partition_point_no_further_than_needed(
+    idle: ProfiledScenario,
+) -> None:
+    actions = build_cost_model(
+        idle.profile, idle.scenario, [replace(FP32, cuts=(cut, 7)) for cut in (7, 5, 3, 2)]
+    )
     observation = replace(observe(idle), max_similarity=float(actions.known_similarity[2]))
     assert OwnerRules(actions).enforce_one(observation, FP32).cuts == (3, 7)
 
@@ -109,7 +119,9 @@ def test_the_single_environment_carries_out_and_charges_the_twin(idle: ProfiledS
 
 
 @pytest.mark.parametrize("event_driven", [False, True])
-def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: ProfiledScenario, event_driven: bool) -> None:
+def test_simulated_evaluations_carry_out_the_twin_and_report_it(
+    idle: ProfiledScenario, event_driven: bool
+) -> None:
     policies = {each.variant: [Static(each.variant, each)] for each in (INT8, FP32)}
     fallback = QueuePrice(build_action_set_costs(*idle))
     results = simulate(*idle, policies, [1], fallback, event_driven=event_driven).results
@@ -120,7 +132,13 @@ def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: ProfiledSc
 
 def test_records_and_tuning_have_the_twin(idle: ProfiledScenario) -> None:
     policy = Static("int8", INT8)
-    records = evaluate(idle.scenario, lambda: EventSystem(*idle), {"int8": policy}, [1], rules=build_owner_rules(*idle)).records
+    records = evaluate(
+        idle.scenario,
+        lambda: EventSystem(*idle),
+        {"int8": policy},
+        [1],
+        rules=build_owner_rules(*idle),
+    ).records
     for found in (records, drlctl.simulate(idle.scenario, lambda *_: policy, seed=1)):
         assert {(record.decision, record.is_replaced) for record in found} == {(FP32, True)}
 
@@ -129,24 +147,37 @@ def test_records_and_tuning_have_the_twin(idle: ProfiledScenario) -> None:
 
 
 def load_with_degradation(name: str) -> ProfiledScenario:
-    """A shipped scenario that degrades under pressure.  It has no job, real link or model that would need a live measurement."""
+    """A shipped scenario that degrades under pressure.
+
+    It has no job, real link or model that would need a live measurement.
+    """
     scenario = load_scenario(name, settings=[DEGRADES, "workload.num_requests=150"])
     model = "grocery" if scenario.model == "grocery" else "digits-cnn"
     profile = load_shipped_profile(model)
-    emulated = draw_episode_scenario(replace(scenario, job=None).replace_model(model), profile, seed=0)
+    emulated = draw_episode_scenario(
+        replace(scenario, job=None).replace_model(model), profile, seed=0
+    )
     return resolve(emulated, profile)
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[] if name == "demo" else pytest.mark.long) for name in list_shipped_scenarios()]
+    "name",
+    [
+        pytest.param(name, marks=[] if name == "demo" else pytest.mark.long)
+        for name in list_shipped_scenarios()
+    ],
 )
 def test_no_constant_or_mask_ignoring_policy_gains_by_breaking_a_rule(name: str) -> None:
-    """All policies play the same episodes side by side: the queue price and greedy, with and without the mask, and each constant."""
+    """All policies play the same episodes side by side: the queue price and greedy, with and
+    without the mask, and each constant.
+    """
     num_episodes = 8
     scenario, profile = load_with_degradation(name)
     actions = build_action_set_costs(scenario, profile)
     num_policies = 4 + actions.num_decisions
-    env = OffloadVectorEnv(scenario, profile, num_policies * num_episodes, shaping=False, pool_size=1)
+    env = OffloadVectorEnv(
+        scenario, profile, num_policies * num_episodes, shaping=False, pool_size=1
+    )
     carried_out = env.sim.step = Mock(wraps=env.sim.step)
     predictor = Predictor(actions, np.float32)
     policy_of_env = np.arange(num_policies).repeat(num_episodes)

@@ -19,21 +19,33 @@ from tests.envs.profiles import make_observation
 END = MODEL.exit_ends[2]
 
 
-@pytest.mark.parametrize(("factor", "miss"), [(0.5, 1.0), (1.0, 0.5), (1.04, 1 / (1 + math.e)), (2.0, 0.0)])
+@pytest.mark.parametrize(
+    ("factor", "miss"), [(0.5, 1.0), (1.0, 0.5), (1.04, 1 / (1 + math.e)), (2.0, 0.0)]
+)
 def test_on_an_idle_device_by_hand(factor: float, miss: float) -> None:
     latency_s = predicted(END, END, make_observation())["latency_s"]
-    assert predicted(END, END, make_observation(deadline_s=factor * latency_s))["miss"] == pytest.approx(miss, abs=1e-4)
+    assert predicted(END, END, make_observation(deadline_s=factor * latency_s))[
+        "miss"
+    ] == pytest.approx(miss, abs=1e-4)
 
 
 def test_other_users_of_the_edge_make_it_risky_although_its_last_report_was_empty() -> None:
-    """At their load of a half, the scale grows by a twentieth of the deadline.  A request for the cloud does not meet them."""
+    """At their load of a half, the scale grows by a twentieth of the deadline.
+
+    A request for the cloud does not meet them.
+    """
     deadline_s = 1.5 * predicted(0, END, make_observation())["latency_s"]
     raw = RawState.from_observation(make_observation(deadline_s=deadline_s))
     alone = PREDICTOR.predict(raw)
     raw.mean_neighbours_load = 0.5
     shared = PREDICTOR.predict(raw)
-    on_edge, in_cloud = (MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(0, q), exit=2)) for q in (END, 0))
-    before_s, after_s = (deadline_s / 3 / math.log(1 / each.miss[0, on_edge] - 1) for each in (alone, shared))
+    on_edge, in_cloud = (
+        MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(0, q), exit=2))
+        for q in (END, 0)
+    )
+    before_s, after_s = (
+        deadline_s / 3 / math.log(1 / each.miss[0, on_edge] - 1) for each in (alone, shared)
+    )
     assert after_s - before_s == pytest.approx(deadline_s / 20, rel=1e-3)
     assert shared.miss[0, in_cloud] == alone.miss[0, in_cloud]
 
@@ -53,5 +65,6 @@ def test_the_expected_misses_are_near_the_simulated_ones(name: str) -> None:
         step = sim.step(chosen)
         num_missed += np.sum(~step.ended.answered)
         raw = step.raw
+
     assert num_missed > 50
     assert 0.4 < expected / num_missed < 2.5

@@ -13,14 +13,24 @@ from hypothesis import strategies as st
 from drlctl.envs.cost.action_set import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import BOUND, CANDIDATE, CANDIDATE_FIELDS, STATE, STATE_FIELDS, Encoder, Features
+from drlctl.envs.features.encoder import (
+    BOUND,
+    CANDIDATE,
+    CANDIDATE_FIELDS,
+    STATE,
+    STATE_FIELDS,
+    Encoder,
+    Features,
+)
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 from drlctl.runtime.messages import Observation, Trends
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
-MODEL = msgspec.structs.replace(build_cost_model(make_profile(), make_fixed_scenario()), queue_factors=(1.0, 1.0, 1.0))
+MODEL = msgspec.structs.replace(
+    build_cost_model(make_profile(), make_fixed_scenario()), queue_factors=(1.0, 1.0, 1.0)
+)
 ENCODER = Encoder(MODEL)
 
 
@@ -42,7 +52,9 @@ def in_space(model: CostModel, features: Features) -> bool:
     space = Encoder(model).space
     return all(
         space.contains({"state": state, "candidates": candidates, "mask": mask.view(np.int8)})
-        for state, candidates, mask in zip(features.state, features.candidates, features.mask, strict=True)
+        for state, candidates, mask in zip(
+            features.state, features.candidates, features.mask, strict=True
+        )
     )
 
 
@@ -105,11 +117,18 @@ def test_candidates_are_the_predictors_numbers() -> None:
     near = np.abs(slack_s) < 1e-5
     for name, values in expected.items():
         got = features[:, :, CANDIDATE[name]]
-        np.testing.assert_allclose(got[~near], np.clip(values, -BOUND, BOUND)[~near], rtol=1e-4, atol=1e-4, err_msg=name)
+        np.testing.assert_allclose(
+            got[~near], np.clip(values, -BOUND, BOUND)[~near], rtol=1e-4, atol=1e-4, err_msg=name
+        )
+
     np.testing.assert_allclose(features[:, :, CANDIDATE["miss"]], prediction.miss, atol=1e-4)
-    imposed = features[:, :, CANDIDATE["device_imposed"] : CANDIDATE["edge_imposed"] + 1].sum(axis=2)
+    imposed = features[:, :, CANDIDATE["device_imposed"] : CANDIDATE["edge_imposed"] + 1].sum(
+        axis=2
+    )
     small = prediction.imposed_s < T
-    np.testing.assert_allclose(imposed[small], (prediction.imposed_s / T)[small], rtol=1e-4, atol=1e-5)
+    np.testing.assert_allclose(
+        imposed[small], (prediction.imposed_s / T)[small], rtol=1e-4, atol=1e-5
+    )
 
 
 def test_state_fields_by_hand() -> None:
@@ -165,15 +184,21 @@ def test_state_fields_by_hand() -> None:
 def test_no_feature_depends_on_the_heuristics_factors_or_on_the_usual_deadline() -> None:
     raw = states(100, seed=5)
     features = ENCODER.encode(raw)
-    other = Encoder(msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0), deadline_s=7.0)).encode(raw)
+    other = Encoder(
+        msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0), deadline_s=7.0)
+    ).encode(raw)
     np.testing.assert_allclose(other.state, features.state, rtol=1e-4, atol=1e-5)
     np.testing.assert_allclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize(("edge", "cloud"), [(True, True), (True, False), (False, True), (False, False)])
+@pytest.mark.parametrize(
+    ("edge", "cloud"), [(True, True), (True, False), (False, True), (False, False)]
+)
 def test_mask_follows_reachability(edge: bool, cloud: bool) -> None:
     """Candidates that need an unreachable tier are masked."""
-    mask = ENCODER.encode_one(make_observation(edge__reachable=edge, cloud__reachable=cloud)).mask[0]
+    mask = ENCODER.encode_one(make_observation(edge__reachable=edge, cloud__reachable=cloud)).mask[
+        0
+    ]
     for index, decision in enumerate(MODEL.decisions):
         (p, q), end = decision.cuts, MODEL.exit_ends[decision.exit]
         is_reachable = (edge or p == end) and (cloud or q == end)
@@ -183,7 +208,9 @@ def test_mask_follows_reachability(edge: bool, cloud: bool) -> None:
 
 
 def test_without_device_only_everything_can_be_masked() -> None:
-    """If all candidates are remote and the edge is unreachable, all are masked and features stay finite."""
+    """If all candidates are remote and the edge is unreachable, all are masked and features stay
+    finite.
+    """
     remote = MODEL.restrict([d for d in MODEL.decisions if d.cuts[0] < MODEL.exit_ends[d.exit]])
     features = Encoder(remote).encode_one(make_observation(edge__reachable=False))
     assert not features.mask.any()
@@ -192,12 +219,26 @@ def test_without_device_only_everything_can_be_masked() -> None:
 
 reals = st.floats(min_value=0, allow_nan=False, allow_infinity=False)
 counts = st.integers(0, 2**63)
-nodes = {"backlog_s": reals, "num_waiting": counts, "num_own": counts, "age_s": reals, "reachable": st.booleans()}
+nodes = {
+    "backlog_s": reals,
+    "num_waiting": counts,
+    "num_own": counts,
+    "age_s": reals,
+    "reachable": st.booleans(),
+}
 links = {"rate_bytes_per_s": reals, "delay_s": reals, "outstanding_bytes": reals, "age_s": reals}
 observations = st.fixed_dictionaries(
     {
-        **{f"{tier}__{name}": values for tier in ("device", "edge", "cloud") for name, values in nodes.items()},
-        **{f"{link}__{name}": values for link in ("uplink", "wan") for name, values in links.items()},
+        **{
+            f"{tier}__{name}": values
+            for tier in ("device", "edge", "cloud")
+            for name, values in nodes.items()
+        },
+        **{
+            f"{link}__{name}": values
+            for link in ("uplink", "wan")
+            for name, values in links.items()
+        },
         "deadline_s": reals,
         "num_in_flight": counts,
         "arrival_rate_per_s": reals,
@@ -216,17 +257,30 @@ def test_any_valid_observation_has_features_in_the_space(fields: dict[str, Any])
 def test_extreme_cost_models_stay_in_the_space() -> None:
     """Extreme weights, decisions and deadlines give features in the declared space."""
     objective = msgspec.structs.replace(MODEL.objective, latency_per_s=1e6, energy_per_joule=1e6)
-    model = msgspec.structs.replace(MODEL, objective=objective, deadline_s=1e-4, device_s=(1e3,) * 134, uplink_bytes=(1e9,) * 134)
+    model = msgspec.structs.replace(
+        MODEL,
+        objective=objective,
+        deadline_s=1e-4,
+        device_s=(1e3,) * 134,
+        uplink_bytes=(1e9,) * 134,
+    )
     assert in_space(model, Encoder(model).encode(states(10, seed=6)))
 
 
 def test_features_carry_over_to_another_time_scale() -> None:
-    """If all times are longer by the same factor, features stay the same except rates, delays in seconds and costs."""
+    """If all times are longer by the same factor, features stay the same except rates, delays in
+    seconds and costs.
+    """
     slow = 3.0
     model = msgspec.structs.replace(
         MODEL,
-        **{name: tuple(v * slow for v in getattr(MODEL, name)) for name in ("device_s", "edge_s", "cloud_s")},
-        overheads=msgspec.structs.replace(MODEL.overheads, base_s=0.006, uplink_s=0.003, wan_s=0.0045),
+        **{
+            name: tuple(v * slow for v in getattr(MODEL, name))
+            for name in ("device_s", "edge_s", "cloud_s")
+        },
+        overheads=msgspec.structs.replace(
+            MODEL.overheads, base_s=0.006, uplink_s=0.003, wan_s=0.0045
+        ),
         deadline_s=MODEL.deadline_s * slow,
         uplink_down_bytes_per_s=MODEL.uplink_down_bytes_per_s / slow,
         wan_down_bytes_per_s=MODEL.wan_down_bytes_per_s / slow,
@@ -244,11 +298,28 @@ def test_features_carry_over_to_another_time_scale() -> None:
         "deadline_s",
     ):
         setattr(slower, name, getattr(raw, name) * slow)
+
     for name in ("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s", "arrival_rate_per_s"):
         setattr(slower, name, getattr(raw, name) / slow)
     fast, other = ENCODER.encode(raw).candidates, Encoder(model).encode(slower).candidates
-    for name in ("latency", "wait", "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed", "device_s", "error"):
-        np.testing.assert_allclose(fast[:, :, CANDIDATE[name]], other[:, :, CANDIDATE[name]], rtol=1e-3, atol=1e-4, err_msg=name)
+    for name in (
+        "latency",
+        "wait",
+        "uplink_s",
+        "wan_s",
+        "device_imposed",
+        "uplink_imposed",
+        "edge_imposed",
+        "device_s",
+        "error",
+    ):
+        np.testing.assert_allclose(
+            fast[:, :, CANDIDATE[name]],
+            other[:, :, CANDIDATE[name]],
+            rtol=1e-3,
+            atol=1e-4,
+            err_msg=name,
+        )
 
 
 def test_feature_names_are_unique() -> None:
@@ -265,9 +336,13 @@ def test_the_state_summarises_the_alternatives() -> None:
     is_local = MODEL.mean("uplink_bytes") == 0
     assert not all_allowed.all()
 
-    for state, candidates, allowed in zip(features.state, features.candidates, all_allowed, strict=True):
+    for state, candidates, allowed in zip(
+        features.state, features.candidates, all_allowed, strict=True
+    ):
         column = dict(zip(CANDIDATE, candidates.T, strict=True))
-        bottleneck = np.max([column["device_load"], column["edge_load"], column["uplink_load"]], axis=0)
+        bottleneck = np.max(
+            [column["device_load"], column["edge_load"], column["uplink_load"]], axis=0
+        )
         values = {
             "least_miss": column["miss"][allowed],
             "least_error": column["error"][allowed],
@@ -280,4 +355,6 @@ def test_the_state_summarises_the_alternatives() -> None:
             "degraded_error": column["error"].max(keepdims=True),
         }
         for name, among in values.items():
-            assert state[STATE[name]] == pytest.approx(np.arcsinh(20 * among.min(initial=BOUND)) / 2, abs=1e-5), name
+            assert state[STATE[name]] == pytest.approx(
+                np.arcsinh(20 * among.min(initial=BOUND)) / 2, abs=1e-5
+            ), name

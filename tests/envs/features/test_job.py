@@ -28,7 +28,11 @@ def encoder(traits: JobTraits | None = TRAITS) -> Encoder:
     """An encoder for a few decisions."""
     scenario = busy_scenario()
     profile = make_profile(scenario)
-    return Encoder(msgspec.structs.replace(build_cost_model(profile, scenario, list_valid_decisions(profile)[:5]), job=traits))
+    return Encoder(
+        msgspec.structs.replace(
+            build_cost_model(profile, scenario, list_valid_decisions(profile)[:5]), job=traits
+        )
+    )
 
 
 def idle(*views: JobView) -> RawState:
@@ -54,14 +58,22 @@ def test_features_are_those_of_their_table_by_hand() -> None:
     """The job's features and those of each tau have hand-computed values."""
     features = encoder().encode(idle(VIEW))
     assert features.taus is not None
-    state = dict(zip((field.name for field in JOB_FIELDS), features.state[0, -len(JOB_FIELDS) :].tolist(), strict=True))
+    state = dict(
+        zip(
+            (field.name for field in JOB_FIELDS),
+            features.state[0, -len(JOB_FIELDS) :].tolist(),
+            strict=True,
+        )
+    )
     assert state["job_rounds"] == pytest.approx(np.log(4) / 2)
     assert state["job_steps"] == pytest.approx(0.8)
     assert state["job_since"] == pytest.approx(np.log(3) / 2)
     assert state["job_log_loss"] == pytest.approx(np.log(0.5) / 2)
     assert state["job_drift"] == pytest.approx(0.4)
     assert state["job_drop"] == pytest.approx(4 * 0.25 / 1.25)
-    of_twenty = dict(zip((field.name for field in TAU_FIELDS), features.taus[0, 2].tolist(), strict=True))
+    of_twenty = dict(
+        zip((field.name for field in TAU_FIELDS), features.taus[0, 2].tolist(), strict=True)
+    )
     assert of_twenty["log_tau"] == pytest.approx(np.log(20) / 2)
     assert of_twenty["log_change"] == pytest.approx(np.log(4) / 2)
     assert of_twenty["send"] == pytest.approx(np.log(2) / 2)
@@ -71,7 +83,15 @@ def test_features_are_those_of_their_table_by_hand() -> None:
 
 def test_features_lie_in_their_space() -> None:
     """Features lie in their space for an unknown job and for extreme values."""
-    wild = msgspec.structs.replace(VIEW, loss=1e30, loss_drop=-1e30, since_s=1e9, outstanding_bytes=1e12, tau=100, tau_due=False)
+    wild = msgspec.structs.replace(
+        VIEW,
+        loss=1e30,
+        loss_drop=-1e30,
+        since_s=1e9,
+        outstanding_bytes=1e12,
+        tau=100,
+        tau_due=False,
+    )
     for raw in (idle(), idle(VIEW), idle(wild)):
         one = encoder()
         features = {name: array[0] for name, array in one.encode(raw).as_dict().items()}
@@ -90,13 +110,19 @@ def test_a_tau_is_chosen_where_one_is_due_and_nowhere_else() -> None:
     without, with_job = encoder(None), encoder()
     assert without.encode(idle()).taus is None
     assert get_schema(without.cost_model) != get_schema(with_job.cost_model)
-    assert len(list_state_fields(with_job.cost_model)) - len(list_state_fields(without.cost_model)) == len(JOB_FIELDS)
-    np.testing.assert_array_equal(without.encode(idle()).state, with_job.encode(idle(VIEW)).state[:, : -len(JOB_FIELDS)])
+    assert len(list_state_fields(with_job.cost_model)) - len(
+        list_state_fields(without.cost_model)
+    ) == len(JOB_FIELDS)
+    np.testing.assert_array_equal(
+        without.encode(idle()).state, with_job.encode(idle(VIEW)).state[:, : -len(JOB_FIELDS)]
+    )
 
 
 def test_observations_tell_of_a_job_or_do_not() -> None:
     """A batch of observations with and without a job is refused."""
-    with_view, without_view = (to_observation(raw, 0, request_id=1, model="m", at_s=0.0) for raw in (idle(VIEW), idle()))
+    with_view, without_view = (
+        to_observation(raw, 0, request_id=1, model="m", at_s=0.0) for raw in (idle(VIEW), idle())
+    )
     both = RawState.from_observations([with_view, with_view]).job
     assert both is not None
     assert both.shape == (len(JOB_ROWS), 2)
@@ -105,7 +131,15 @@ def test_observations_tell_of_a_job_or_do_not() -> None:
 
 
 @pytest.mark.parametrize(
-    "changes", [{"taus": ()}, {"taus": (5, 1)}, {"taus": (0, 5)}, {"tau": 7}, {"step_s": 0.0}, {"initial_loss": float("nan")}]
+    "changes",
+    [
+        {"taus": ()},
+        {"taus": (5, 1)},
+        {"taus": (0, 5)},
+        {"tau": 7},
+        {"step_s": 0.0},
+        {"initial_loss": float("nan")},
+    ],
 )
 def test_traits_that_no_job_has_are_refused(changes: dict[str, object]) -> None:
     """Invalid traits of a job raise InvalidProfile."""

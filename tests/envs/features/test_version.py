@@ -17,7 +17,10 @@ RECORDED = {
     "7": [167.43163, 15419.82, 324.28533],
     "7+job": [223.24054, 15419.82, 324.28533, 101.55345, 27.974076],
 }
-"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the pretrained policy again."""
+"""Schema -> a checksum of each array.
+
+If one changes, raise SCHEMA in envs/features/encoder.py, and measure the pretrained policy again.
+"""
 NUM_STATES = 16
 PLAIN = build_cost_model(make_profile(), make_fixed_scenario())
 RADIO = RadioPower(states=RadioStates(tail_s=0.1))
@@ -34,7 +37,14 @@ def states(cost_model: CostModel) -> RawState:
     scales = {"bytes_per_s": 2e6, "_bytes": 2e4, "_per_s": 20.0, "deadline_s": 0.3, "_s": 0.03}
     for row, name in enumerate(sorted(RAW_FIELDS)):
         scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
-        setattr(raw, name, np.arange(NUM_STATES) % (3 + row % 2) > 0 if "reachable" in name else scale * spread(NUM_STATES, row))
+        setattr(
+            raw,
+            name,
+            np.arange(NUM_STATES) % (3 + row % 2) > 0
+            if "reachable" in name
+            else scale * spread(NUM_STATES, row),
+        )
+
     if cost_model.job is not None:
         raw.job = np.tile(make_job_column(VIEW), NUM_STATES)
     return raw

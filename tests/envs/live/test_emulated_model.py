@@ -18,7 +18,9 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 
 
 @pytest.mark.parametrize("tier", TIERS)
-def test_an_emulated_tier_takes_the_simulated_time_for_every_decision(digits_model: Path, tier: Tier) -> None:
+def test_an_emulated_tier_takes_the_simulated_time_for_every_decision(
+    digits_model: Path, tier: Tier
+) -> None:
     scenario, profile = resolve("congested", None)
     (manifest,) = map(load_manifest, ensure_emulated_models(scenario, profile))
     assert manifest.version == load_manifest(digits_model).version
@@ -26,16 +28,21 @@ def test_an_emulated_tier_takes_the_simulated_time_for_every_decision(digits_mod
     costs = build_cost_model(profile, scenario)
     costs = costs.restrict([each for each in costs.decisions if each.codec == "identity"])
     live_s = [slowdown * manifest.expected_s(each, tier) for each in costs.decisions]
-    assert live_s == pytest.approx(costs.mean(f"{tier}_s"), rel=0.02, abs=7e-4)  # the profile's stages include the call's overhead
+    # The profile's stages include the call's overhead.
+    assert live_s == pytest.approx(costs.mean(f"{tier}_s"), rel=0.02, abs=7e-4)
 
 
 def test_no_copy_is_made_for_real_tiers_or_a_profile_of_this_build(digits_model: Path) -> None:
     scenario, shipped = resolve("congested", None)
     assert ensure_emulated_models(load_scenario("local"), shipped) == (digits_model,)
-    assert ensure_emulated_models(scenario, build_manifest_profile(load_manifest(digits_model))) == (digits_model,)
+    assert ensure_emulated_models(
+        scenario, build_manifest_profile(load_manifest(digits_model))
+    ) == (digits_model,)
 
 
-def test_nodes_allow_the_actions_of_a_shipped_profile(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_allow_the_actions_of_a_shipped_profile(
+    digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A model that the user has built, such as `grocery`, is otherwise exact."""
     own = shutil.copytree(digits_model, tmp_path / "own")
     write_manifest(replace(load_manifest(own), evidence={}), own)
@@ -52,6 +59,9 @@ def test_nodes_allow_the_actions_of_a_shipped_profile(digits_model: Path, tmp_pa
 def test_only_an_experiment_takes_privacy_measurements_from_the_profile(digits_model: Path) -> None:
     scenario, profile = resolve("demo", None)
     (manifest,) = map(load_manifest, ensure_emulated_models(scenario, profile))
-    assert manifest.variants["int8"].reconstruction_ssim == profile.variants["int8"].reconstruction_ssim
+    assert (
+        manifest.variants["int8"].reconstruction_ssim
+        == profile.variants["int8"].reconstruction_ssim
+    )
     assert ensure_emulated_models(scenario, None) == (digits_model,)
     assert not load_manifest(digits_model).variants["int8"].reconstruction_ssim

@@ -17,7 +17,9 @@ from tests.envs.profiles import make_observation
 
 DECISION = Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2)
 CONGESTED = load_scenario("congested")
-SCENARIO = msgspec.structs.replace(CONGESTED, workload=msgspec.structs.replace(CONGESTED.workload, num_requests=8))
+SCENARIO = msgspec.structs.replace(
+    CONGESTED, workload=msgspec.structs.replace(CONGESTED.workload, num_requests=8)
+)
 BUDGET_S = SCENARIO.topology.decision_budget_s
 TICK_S = 0.002
 WORK_S = 0.03
@@ -25,7 +27,9 @@ REQUESTS = draw_requests(SCENARIO.workload, 1, 10)
 
 
 class Play:
-    """An episode on a device that asks at once, falls back after its budget, and answers WORK_S after the decision."""
+    """An episode on a device that asks at once, falls back after its budget, and answers WORK_S
+    after the decision.
+    """
 
     def __init__(self, thinking_s: list[float], *, waits: bool) -> None:
         """`thinking_s`: the agent's time for each decision."""
@@ -44,7 +48,10 @@ class Play:
             self._end(at_s)
             if self.episode.awaits_decision and at_s >= answers_at_s:
                 self._decide(at_s)
-            if not self.episode.awaits_decision and (observation := self.episode.ask(at_s)) is not None:
+            if (
+                not self.episode.awaits_decision
+                and (observation := self.episode.ask(at_s)) is not None
+            ):
                 answers_at_s = at_s + thinking_s[observation.request_id]
             self.waited_s += self.episode.take_waited_s()
             self.num_late += self.episode.take_num_late()
@@ -55,7 +62,9 @@ class Play:
             wire_id = self.episode.make_wire_id(due.number)
             assert wire_id not in self._sent_ids
             self._sent_ids.add(wire_id)
-            self._running[wire_id] = (at_s + WORK_S, "agent") if due.decision else (at_s + BUDGET_S + WORK_S, "fallback")
+            self._running[wire_id] = (
+                (at_s + WORK_S, "agent") if due.decision else (at_s + BUDGET_S + WORK_S, "fallback")
+            )
             if due.decision is None:
                 self.episode.add_observation(make_observation(request_id=wire_id), at_s)
 
@@ -65,15 +74,23 @@ class Play:
             self._running[decided.request_id] = (at_s + WORK_S, "agent")
 
     def _end(self, at_s: float) -> None:
-        for wire_id in [wire_id for wire_id, (ends_at_s, _) in self._running.items() if ends_at_s <= at_s]:
+        for wire_id in [
+            wire_id for wire_id, (ends_at_s, _) in self._running.items() if ends_at_s <= at_s
+        ]:
             _, decider = self._running.pop(wire_id)
-            if (index := self.episode.end_request(wire_id, at_s, "fallback" if decider == "fallback" else "controller")) is not None:
+            if (
+                index := self.episode.end_request(
+                    wire_id, at_s, "fallback" if decider == "fallback" else "controller"
+                )
+            ) is not None:
                 self.deciders.append((index, decider))
                 self.latencies_s.append(at_s - self.episode.get_arrival_s(index))
 
 
 @given(st.lists(st.sampled_from([0.0, 0.01, 0.017, 0.03, 0.5]), min_size=8, max_size=8))
-def test_a_workload_that_waits_lets_the_agent_decide_every_request_once(thinking_s: list[float]) -> None:
+def test_a_workload_that_waits_lets_the_agent_decide_every_request_once(
+    thinking_s: list[float],
+) -> None:
     """However late the agent is, no latency has more of its time than the device's budget."""
     play = Play(thinking_s, waits=True)
     assert sorted(play.deciders) == [(index, "agent") for index in range(8)]
@@ -121,12 +138,19 @@ def test_the_background_load_waits_too() -> None:
     assert episode.take_request(first_s) is not None
     episode.add_observation(make_observation(request_id=episode.make_wire_id(0)), first_s)
     assert episode.ask(first_s) is not None
-    assert (episode.take_request(9.0), episode.take_background(9.0), episode.find_next_at_s()) == (None, None, math.inf)
+    assert (episode.take_request(9.0), episode.take_background(9.0), episode.find_next_at_s()) == (
+        None,
+        None,
+        math.inf,
+    )
 
 
 @pytest.mark.parametrize("number", [0, (1 << EPISODE_BITS) - 1])
 def test_ids_on_the_wire_are_those_of_requests(number: int) -> None:
-    """Request ids on the wire identify the episode and the request.  Those of background requests are no request's."""
+    """Request ids on the wire identify the episode and the request.
+
+    Those of background requests are no request's.
+    """
     episode = LiveEpisode(SCENARIO, 1, number, REQUESTS)
     request_id, background_id = episode.make_wire_id(7), BACKGROUND_ID | episode.make_wire_id(7)
     for wire_id in (request_id, background_id):

@@ -35,7 +35,9 @@ FIT = FitJob(
     tau=TauSpec(tau=1),
 )
 STEPS_DONE = len(STATE_FIELDS) + [field.name for field in JOB_FIELDS].index("job_steps")
-BESIDE: TrainingJob = msgspec.structs.replace(JOB, tau=1, taus=(1, 3), num_clients=2, learning_rate=0.05)
+BESIDE: TrainingJob = msgspec.structs.replace(
+    JOB, tau=1, taus=(1, 3), num_clients=2, learning_rate=0.05
+)
 
 
 NUM_REQUESTS, FEW = 40, 5
@@ -44,7 +46,9 @@ NUM_REQUESTS, FEW = 40, 5
 def brief() -> Scenario:
     """The congested scenario's nodes and links, with fast devices and few requests."""
     scenario = load_scenario("congested")
-    workload = msgspec.structs.replace(scenario.workload, num_requests=NUM_REQUESTS, rate_per_s=6.0, burst_rate_per_s=6.0)
+    workload = msgspec.structs.replace(
+        scenario.workload, num_requests=NUM_REQUESTS, rate_per_s=6.0, burst_rate_per_s=6.0
+    )
     device = msgspec.structs.replace(scenario.topology.device, full_model_s=None)
     topology = msgspec.structs.replace(scenario.topology, device=device)
     return msgspec.structs.replace(
@@ -66,13 +70,16 @@ def system(digits_model: Path) -> Iterator[LiveSystem]:
 
 @pytest.mark.long
 def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
-    """Requests and training rounds run at the same time, decided values of tau take effect, and progress is rewarded."""
+    """Requests and training rounds run at the same time, decided values of tau take effect, and
+    progress is rewarded.
+    """
     env = OffloadEnv(system, build_action_set_costs(brief(), known(), "validation"))
     features, _ = env.reset(seed=1)
     outcomes, training, taus, counts = list[Outcome](), 0.0, list[int](), list[float]()
     assert system.job is not None
     for number in range(NUM_REQUESTS):
-        if number >= FEW and all(record.tau == 1 for record in system.job.records):  # rounds are slow on a busy host
+        # Rounds are slow on a busy host.
+        if number >= FEW and all(record.tau == 1 for record in system.job.records):
             system.job.wait(len(system.job.records) + 1, timeout_s=60.0)
         counts.append(float(features["state"][STEPS_DONE]))
         features, _, terminated, truncated, info = env.step(np.array([0, 1]))
@@ -82,28 +89,40 @@ def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
         taus += [env.decision.tau] if env.decision.tau is not None else []
         if terminated:
             break
+
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(NUM_REQUESTS))
     assert set(taus) == {3}
     records = system.job.records
     assert {record.tau for record in records} == {1, 3}
     assert [record.round for record in records] == list(range(1, len(records) + 1))
-    drops = [system.job.report.initial_loss - record.test_loss for record in records]  # the first rounds may raise the loss
+
+    # The first rounds may raise the loss.
+    drops = [system.job.report.initial_loss - record.test_loss for record in records]
     assert any(training == pytest.approx(5.0 * drop) for drop in drops)
-    assert len(set(counts)) > 1 or len(counts) < 2 * FEW  # visible unless all requests end before the first round
+
+    # Visible unless all requests end before the first round.
+    assert len(set(counts)) > 1 or len(counts) < 2 * FEW
 
 
 @pytest.mark.long
 def test_every_episode_begins_the_job_anew(system: LiveSystem) -> None:
-    """Each episode starts the job from the beginning, and a job that the nodes refuse raises an error with the reason."""
+    """Each episode starts the job from the beginning, and a job that the nodes refuse raises an
+    error with the reason.
+    """
     assert system.job is not None
     system.job.begin(77, TauSpec(tau=2))
     system.job.wait(2, timeout_s=60.0)
     assert {record.tau for record in system.job.records} == {2}
     assert system.job.report.num_steps == 2 * system.job.report.num_rounds >= 4
     system.job.end()
-    bad = LiveJob(msgspec.structs.replace(system.job.config, name="bad", compressor="zip"), system.job.places, start=system.job.start)
+    bad = LiveJob(
+        msgspec.structs.replace(system.job.config, name="bad", compressor="zip"),
+        system.job.places,
+        start=system.job.start,
+    )
     with bad, pytest.raises(SystemFailure, match="unknown compressor 'zip'"):
         bad.begin(1)
+
     system.job.begin(78)  # the nodes accept another job
     system.job.end()
 
@@ -114,7 +133,9 @@ def test_an_emulated_device_trains_as_slowly_as_the_profile_says(digits_model: P
     scenario = override_settings(brief(), ["topology.device.slowdown=2", "workload.num_requests=6"])
     slow = msgspec.structs.replace(BESIDE, step_s=0.5)
     counts: list[int] = []
-    with launch_live(scenario, profile=msgspec.structs.replace(known(), job=measured(slow, FIT))) as system:
+    with launch_live(
+        scenario, profile=msgspec.structs.replace(known(), job=measured(slow, FIT))
+    ) as system:
         system.play(1, None, counts.append)
         system.job.wait(2, timeout_s=60.0)
         assert min(record.compute_s for record in system.job.records) >= 0.5

@@ -19,7 +19,9 @@ THUMBNAIL_S = 0.0004
 EDGE_LOOKUP_S, EDGE_LOOKUP_S_PER_BYTE = 0.0003, 2e-8
 
 
-def reusing(inputs: InputsConfig, device: dict[str, object], edge: dict[str, object]) -> tuple[Scenario, Profile]:
+def reusing(
+    inputs: InputsConfig, device: dict[str, object], edge: dict[str, object]
+) -> tuple[Scenario, Profile]:
     """The busy scenario with these inputs and changed tiers, and its profile."""
     scenario = with_techniques(busy_scenario())
     topology = scenario.topology
@@ -29,7 +31,9 @@ def reusing(inputs: InputsConfig, device: dict[str, object], edge: dict[str, obj
 
     scenario = msgspec.structs.replace(
         scenario,
-        topology=msgspec.structs.replace(topology, device=tier(topology.device, device), edge=tier(topology.edge, edge)),
+        topology=msgspec.structs.replace(
+            topology, device=tier(topology.device, device), edge=tier(topology.edge, edge)
+        ),
         workload=msgspec.structs.replace(scenario.workload, inputs=inputs),
     )
     profile = msgspec.structs.replace(
@@ -49,7 +53,12 @@ def few(decisions: tuple[Decision, ...], step: int = 7) -> tuple[Decision, ...]:
 
 
 def make_examples() -> Examples:
-    """64 x 64 images of random rectangles in ten classes, as many as hand-made profiles have examples."""
+    """64 x 64 images of random rectangles in ten classes, as many as hand-made profiles have
+    examples.
+    """
     rng = np.random.default_rng(5)
     coarse = rng.integers(0, 256, size=(NUM_EXAMPLES, 1, 1, 8, 8), dtype=np.uint8)
-    return Examples(images=coarse.repeat(8, axis=-2).repeat(8, axis=-1), labels=rng.integers(10, size=NUM_EXAMPLES))
+    return Examples(
+        images=coarse.repeat(8, axis=-2).repeat(8, axis=-1),
+        labels=rng.integers(10, size=NUM_EXAMPLES),
+    )

@@ -7,7 +7,12 @@ import pytest
 
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import load_scenario
-from drlctl.envs.simulation.calibration import NUM_ATTEMPTS, Residuals, calibrate, make_calibration_scenario
+from drlctl.envs.simulation.calibration import (
+    NUM_ATTEMPTS,
+    Residuals,
+    calibrate,
+    make_calibration_scenario,
+)
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.errors import SystemFailure
@@ -25,7 +30,10 @@ class Host:
 
     def __init__(self, *overheads: Overheads) -> None:
         light, profile = make_calibration_scenario(make_scenario()), make_profile()
-        self._systems = [EventSystem(light, msgspec.structs.replace(profile, overheads=each), split="test") for each in overheads]
+        self._systems = [
+            EventSystem(light, msgspec.structs.replace(profile, overheads=each), split="test")
+            for each in overheads
+        ]
         self.num_played = 0
 
     def reset(self, seed: int) -> SystemStep:
@@ -72,7 +80,9 @@ def test_a_stalled_host_is_measured_again() -> None:
 def test_without_repetitions_there_is_one_attempt() -> None:
     """With `max_repeats = 0`, calibration fails after one disturbed episode."""
     scenario = make_scenario()
-    once = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, max_repeats=0))
+    once = msgspec.structs.replace(
+        scenario, evaluation=msgspec.structs.replace(scenario.evaluation, max_repeats=0)
+    )
     host = Host(BUSY, QUIET)
     with pytest.raises(SystemFailure, match=r"in 1 attempt\(s\)"):
         calibrate(make_profile(), once, host)
@@ -91,19 +101,32 @@ def test_a_host_that_stays_busy_is_refused() -> None:
 def test_calibration_has_no_privacy_limit() -> None:
     """With one, no request would cross a link."""
     scenario = make_scenario()
-    private = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0))
+    private = msgspec.structs.replace(
+        scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.0)
+    )
     assert make_calibration_scenario(private) == make_calibration_scenario(scenario)
 
 
 @pytest.mark.slow
 def test_a_machine_that_is_slower_than_it_reports_is_no_overhead() -> None:
     reported = build_manifest_profile(tiny_manifest())
-    reported = msgspec.structs.replace(reported, variants=dict.fromkeys(("fp32", "int8"), reported.variants["fp32"]))
+    reported = msgspec.structs.replace(
+        reported, variants=dict.fromkeys(("fp32", "int8"), reported.variants["fp32"])
+    )
     scenario = load_scenario("local").replace_model(reported.model)
-    true = fit_profile_to_speeds(reported, {"edge": TierSpeed(Speed((("fp32", 1.1), ("int8", 1.4))))})
-    profile, residuals = calibrate(reported, scenario, EventSystem(make_calibration_scenario(scenario, reported), true, split="test"))
+    true = fit_profile_to_speeds(
+        reported, {"edge": TierSpeed(Speed((("fp32", 1.1), ("int8", 1.4))))}
+    )
+    profile, residuals = calibrate(
+        reported,
+        scenario,
+        EventSystem(make_calibration_scenario(scenario, reported), true, split="test"),
+    )
     for name, info in true.variants.items():
         assert profile.variants[name].stage_s["edge"] == pytest.approx(info.stage_s["edge"])
-    found_s, true_s = (2 * each.uplink.delay_s + each.overheads.uplink_s for each in (profile, true))
+
+    found_s, true_s = (
+        2 * each.uplink.delay_s + each.overheads.uplink_s for each in (profile, true)
+    )
     assert found_s == pytest.approx(true_s, abs=5e-4)
     assert residuals.median_abs_fraction < 0.01

@@ -30,7 +30,9 @@ def with_edge(**changes: Any) -> Scenario:
     """A scenario with few requests and these changes to the edge."""
     scenario = busy_scenario(20)
     edge = msgspec.structs.replace(scenario.topology.edge, **changes)
-    return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
+    return msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge)
+    )
 
 
 def test_the_compiled_simulator_is_preferred() -> None:
@@ -40,7 +42,11 @@ def test_the_compiled_simulator_is_preferred() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "edge", [{"batching": BatchingConfig(max_batch=2, fixed_fraction=0.5)}, {"tenancy": TenancyConfig(admission=False)}]
+    "edge",
+    [
+        {"batching": BatchingConfig(max_batch=2, fixed_fraction=0.5)},
+        {"tenancy": TenancyConfig(admission=False)},
+    ],
 )
 def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     """Other scenarios use the event-driven simulator, also in the registered environments."""
@@ -53,6 +59,7 @@ def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     observation, _ = vector.reset(seed=1)
     for _ in range(20):
         observation, reward, done, _, infos = vector.step(vector.action_masks().argmax(axis=1))
+
     assert done.all()
     assert set(infos) >= {"num_ended", "num_answered", "final_obs"}
     assert observation["state"].shape[0] == len(reward) == 2
@@ -61,7 +68,9 @@ def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
 def test_radio_states_do_not_need_events() -> None:
     """Radio states alone do not need the event-driven simulator."""
     scenario = busy_scenario(20)
-    topology = msgspec.structs.replace(scenario.topology, radio_power=RADIOS["lte"], radio=msgspec.UNSET)
+    topology = msgspec.structs.replace(
+        scenario.topology, radio_power=RADIOS["lte"], radio=msgspec.UNSET
+    )
     assert choose_simulator(msgspec.structs.replace(scenario, topology=topology)) is VectorSim
 
 
@@ -72,13 +81,20 @@ def test_energy_is_predicted_as_it_is_charged(cut: int) -> None:
     scenario = make_fixed_scenario()
     slow = LinkConfig(rate=ConstantRate(bytes_per_s=10_000))
     scenario = without_admission(
-        msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=slow, hedge=False))
+        msgspec.structs.replace(
+            scenario, topology=msgspec.structs.replace(scenario.topology, uplink=slow, hedge=False)
+        )
     )
-    system = EventSystem(scenario, msgspec.structs.replace(make_profile(scenario), overheads=Overheads()))
+    system = EventSystem(
+        scenario, msgspec.structs.replace(make_profile(scenario), overheads=Overheads())
+    )
     step = system.reset(1)
     assert step.observation is not None
     decision = Decision(model="digits-cnn", variant="fp32", cuts=(cut, 7), exit=2)
-    prediction, index = Predictor(system.cost_model).predict_one(step.observation), system.cost_model.find(decision)
+    prediction, index = (
+        Predictor(system.cost_model).predict_one(step.observation),
+        system.cost_model.find(decision),
+    )
     (outcome,) = (one for one in system.replay(1, {0: decision}) if one.request_id == 0)
     assert (outcome.status, prediction.miss[index] > 0.8) == ("deadline", True)
     assert prediction.sending_s[index] > scenario.workload.deadline_s

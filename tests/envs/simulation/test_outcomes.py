@@ -24,14 +24,19 @@ def priced(max_in_flight: int = 32) -> Scenario:
     """`congested` with a positive weight on every term of the objective."""
     scenario = busy_scenario()
     topology = msgspec.structs.replace(scenario.topology, max_in_flight=max_in_flight)
-    objective = Objective(leakage=0.3, memory_per_byte=1e-9, uplink_per_byte=1e-6, wan_per_byte=2e-6)
+    objective = Objective(
+        leakage=0.3, memory_per_byte=1e-9, uplink_per_byte=1e-6, wan_per_byte=2e-6
+    )
     return msgspec.structs.replace(scenario, topology=topology, objective=objective)
 
 
 def any_decisions(system: EventSystem, num: int = 300) -> dict[int, Decision]:
     """A random valid decision for each request id."""
     decisions = system.cost_model.decisions
-    return {index: decisions[action] for index, action in enumerate(np.random.default_rng(1).integers(len(decisions), size=num))}
+    return {
+        index: decisions[action]
+        for index, action in enumerate(np.random.default_rng(1).integers(len(decisions), size=num))
+    }
 
 
 def parts(breakdown: Breakdown) -> list[float]:
@@ -64,14 +69,18 @@ def test_breakdowns_tile_the_latency(outcomes: tuple[Outcome, ...]) -> None:
 
 
 @pytest.mark.slow
-def test_outcomes_come_in_the_order_they_end(system: EventSystem, outcomes: tuple[Outcome, ...]) -> None:
+def test_outcomes_come_in_the_order_they_end(
+    system: EventSystem, outcomes: tuple[Outcome, ...]
+) -> None:
     """Outcomes are sorted by the time at which they end."""
     step, due_s = system.reset(SEED), {}
     for _ in range(300):
         assert step.observation is not None
         due_s[step.observation.request_id] = step.observation.at_s + step.observation.deadline_s
         step = system.execute(any_decisions(system)[step.observation.request_id])
-    ends = [due_s[outcome.request_id] - outcome.deadline_s + outcome.latency_s for outcome in outcomes]
+    ends = [
+        due_s[outcome.request_id] - outcome.deadline_s + outcome.latency_s for outcome in outcomes
+    ]
     assert all(later >= earlier - 1e-9 for earlier, later in itertools.pairwise(ends))
 
 
@@ -86,6 +95,7 @@ def test_a_full_device_refuses_by_itself() -> None:
         observed.add(step.observation.request_id)
         step = system.execute(decision)
         refused += [outcome for outcome in step.outcomes if outcome.status == "overload"]
+
     assert refused
     for outcome in refused:
         assert outcome.request_id not in observed
@@ -117,19 +127,27 @@ def test_a_device_that_only_encodes_is_used() -> None:
     """A device that only encodes has no compute time, but its memory is charged."""
     scenario = with_techniques(priced())
     profile = make_rich_profile(scenario)
-    decision = Decision(model=profile.model, variant="fp32", cuts=(0, 7), exit=2, codec="identity+lz4")
+    decision = Decision(
+        model=profile.model, variant="fp32", cuts=(0, 7), exit=2, codec="identity+lz4"
+    )
     codec = profile.variants["fp32"].codecs[decision.codec]
     system = EventSystem(scenario, profile)
     exit_path = system.cost_model.exit_path_decision.index(system.cost_model.find(decision))
     outcomes = system.replay(SEED, dict.fromkeys(range(300), decision))
-    answered = [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision == decision]
+    answered = [
+        outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision == decision
+    ]
     assert len(answered) > 20
     for outcome in answered:
         times = outcome.breakdown
         assert min(parts(times)) >= 0
         assert times.compute_s[0] == pytest.approx(0.0, abs=1e-12)
-        assert times.codec_s == pytest.approx((codec.encode_s["device"][0], codec.decode_s["edge"][0], 0.0), abs=1e-9)
-        assert compute_cost_terms(scenario.objective, outcome)["memory"] == pytest.approx(1e-9 * system.cost_model.memory_bytes[exit_path])
+        assert times.codec_s == pytest.approx(
+            (codec.encode_s["device"][0], codec.decode_s["edge"][0], 0.0), abs=1e-9
+        )
+        assert compute_cost_terms(scenario.objective, outcome)["memory"] == pytest.approx(
+            1e-9 * system.cost_model.memory_bytes[exit_path]
+        )
 
 
 @pytest.mark.parametrize(("latency_s", "miss"), [(0.2, 0.0), (0.2 + 1e-12, 0.0), (0.2005, 1.0)])
@@ -140,11 +158,22 @@ def test_a_prediction_that_comes_late_is_a_miss(latency_s: float, miss: float) -
     assert (terms["miss"], terms["error"]) == (miss, 0.0)
 
 
-@pytest.mark.parametrize(("compute_s", "used_bytes"), [(3e-17, 0), (-2e-17, 0), (2e-9, 5), (0.1, 5)])
+@pytest.mark.parametrize(
+    ("compute_s", "used_bytes"), [(3e-17, 0), (-2e-17, 0), (2e-9, 5), (0.1, 5)]
+)
 def test_rounding_errors_do_not_charge_memory(compute_s: float, used_bytes: int) -> None:
-    """A tier's memory is charged for any computing, encoding or decoding, but not for rounding errors."""
-    assert sum_used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0))) == used_bytes
-    assert sum_used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0), codec_s=(0.0, 0.001, 0.0))) == used_bytes + 7
+    """A tier's memory is charged for any computing, encoding or decoding, but not for rounding
+    errors.
+    """
+    assert (
+        sum_used_memory_bytes((5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0))) == used_bytes
+    )
+    assert (
+        sum_used_memory_bytes(
+            (5, 7, 9), Breakdown(compute_s=(compute_s, 0.0, 0.0), codec_s=(0.0, 0.001, 0.0))
+        )
+        == used_bytes + 7
+    )
 
 
 @pytest.mark.slow
@@ -152,14 +181,23 @@ def test_interrupted_encoding_counts_as_compute() -> None:
     """Encoding time counts as compute if the deadline interrupts it, as on a live device."""
     scenario = without_admission(with_techniques(priced()))
     profile = make_rich_profile(scenario)
-    decision = Decision(model=profile.model, variant="fp32", cuts=(3, 7), exit=2, codec="identity+lz4")
+    decision = Decision(
+        model=profile.model, variant="fp32", cuts=(3, 7), exit=2, codec="identity+lz4"
+    )
     stages_s = sum(profile.variants["fp32"].stage_s["device"][:3])
     encode_s = profile.variants["fp32"].codecs[decision.codec].encode_s["device"][3]
-    failed = [one for one in EventSystem(scenario, profile).replay(SEED, dict.fromkeys(range(300), decision)) if one.status == "deadline"]
+    failed = [
+        one
+        for one in EventSystem(scenario, profile).replay(SEED, dict.fromkeys(range(300), decision))
+        if one.status == "deadline"
+    ]
     handed = [one.breakdown for one in failed if one.leakage > 0]
     assert handed
     for times in handed:
         assert (times.compute_s[0], times.codec_s[0]) == pytest.approx((stages_s, encode_s))
-    interrupted = [one.breakdown for one in failed if one.leakage == 0 and one.breakdown.codec_s[0] == 0]
+
+    interrupted = [
+        one.breakdown for one in failed if one.leakage == 0 and one.breakdown.codec_s[0] == 0
+    ]
     assert any(times.compute_s[0] > 0 for times in interrupted)
     assert all(times.compute_s[0] <= stages_s + encode_s for times in interrupted)

@@ -31,24 +31,54 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(device=TierConfig(cache=CacheConfig()))}, "device.cache"),
     ({"topology": Topology(edge=TierConfig(cache=CacheConfig()))}, "edge.cache"),
     ({"topology": Topology(cloud=TierConfig(cache=CacheConfig()))}, "cloud.cache"),
-    ({"topology": Topology(device=TierConfig(filter=FilterConfig())), "workload": WATCHED}, "device.filter"),
+    (
+        {"topology": Topology(device=TierConfig(filter=FilterConfig())), "workload": WATCHED},
+        "device.filter",
+    ),
     ({"topology": Topology(edge=TierConfig(tenancy=TWO))}, "edge.tenancy"),
-    ({"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(admission=False)))}, "edge.tenancy"),
-    ({"topology": Topology(cloud=TierConfig(batching=BatchingConfig(max_batch=2)))}, "cloud.batching"),
+    (
+        {"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(admission=False)))},
+        "edge.tenancy",
+    ),
+    (
+        {"topology": Topology(cloud=TierConfig(batching=BatchingConfig(max_batch=2)))},
+        "cloud.batching",
+    ),
     ({"topology": Topology(device=TierConfig(max_waiting=8))}, "device.max_waiting"),
-    ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": NEIGHBOURS}, "edge.max_waiting"),
-    ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": RARE_BURSTS}, "edge.max_waiting"),
+    (
+        {
+            "topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32),
+            "background": NEIGHBOURS,
+        },
+        "edge.max_waiting",
+    ),
+    (
+        {
+            "topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32),
+            "background": RARE_BURSTS,
+        },
+        "edge.max_waiting",
+    ),
     ({"workload": WorkloadConfig(soft_slo=True)}, "workload.soft_slo"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
-    ({"workload": WorkloadConfig(inputs=InputsConfig(perturbation="noise"))}, "workload.inputs.perturbation"),
+    (
+        {"workload": WorkloadConfig(inputs=InputsConfig(perturbation="noise"))},
+        "workload.inputs.perturbation",
+    ),
     ({"codecs": ("int8",)}, "codecs"),
 )
 
 KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(device=TierConfig(filter=FilterConfig()))},  # frames of no stream
-    {"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(tenants=(TenantConfig(name="us", weight=2.0),), credit_s=1.0)))},
+    {
+        "topology": Topology(
+            edge=TierConfig(
+                tenancy=TenancyConfig(tenants=(TenantConfig(name="us", weight=2.0),), credit_s=1.0)
+            )
+        )
+    },
     {"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32)},
     {"topology": Topology(edge=TierConfig(batching=BatchingConfig(max_hold_s=0.1)))},
     {"codecs": ("identity+zstd",)},
@@ -63,7 +93,9 @@ def test_keys_that_need_events_are_named(changes: dict[str, Any], key: str) -> N
     texts = list_event_driven_features(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
     assert list_unmodelled(scenario) == ()
-    assert describe_training_gaps(scenario) == [f"training uses the slower event-driven simulator because of {texts[0]}"]
+    assert describe_training_gaps(scenario) == [
+        f"training uses the slower event-driven simulator because of {texts[0]}"
+    ]
 
 
 @pytest.mark.parametrize(("changes", "key"), NOT_MODELLED)
@@ -72,7 +104,11 @@ def test_keys_that_are_not_modelled_are_named(changes: dict[str, Any], key: str)
     scenario = Scenario(name="any", **changes)
     texts = list_unmodelled(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
-    assert describe_training_gaps(scenario)[-1] == describe_unmodelled(texts)[0] == f"not modelled by the simulator: {texts[0]}"
+    assert (
+        describe_training_gaps(scenario)[-1]
+        == describe_unmodelled(texts)[0]
+        == f"not modelled by the simulator: {texts[0]}"
+    )
 
 
 @pytest.mark.parametrize("changes", KNOWN)
@@ -84,5 +120,8 @@ def test_modelled_keys_are_not_named(changes: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("name", sorted({*list_shipped_scenarios()} - {"demo"}))
 def test_shipped_scenarios_are_modelled(name: str) -> None:
-    """The simulators model everything in the shipped scenarios.  Only the audits of `demo` are not."""
+    """The simulators model everything in the shipped scenarios.
+
+    Only the audits of `demo` are not.
+    """
     assert describe_training_gaps(load_scenario(name)) == []

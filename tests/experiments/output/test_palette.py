@@ -15,20 +15,40 @@ FAMILIES = {
 }
 VISION = {
     "normal": np.eye(3),
-    "protanopia": [[0.152286, 1.052583, -0.204868], [0.114503, 0.786281, 0.099216], [-0.003882, -0.048116, 1.051998]],
-    "deuteranopia": [[0.367322, 0.860646, -0.227968], [0.280085, 0.672501, 0.047413], [-0.011820, 0.042940, 0.968881]],
+    "protanopia": [
+        [0.152286, 1.052583, -0.204868],
+        [0.114503, 0.786281, 0.099216],
+        [-0.003882, -0.048116, 1.051998],
+    ],
+    "deuteranopia": [
+        [0.367322, 0.860646, -0.227968],
+        [0.280085, 0.672501, 0.047413],
+        [-0.011820, 0.042940, 0.968881],
+    ],
 }
-"""Of linear RGB.  Source: Machado, Oliveira, Fernandes, IEEE TVCG 15(6), 2009, severity 1."""
-TO_CONES = [[0.41222147, 0.53633254, 0.05144599], [0.21190350, 0.68069955, 0.10739696], [0.08830246, 0.28171884, 0.62997870]]
-TO_LAB = [[0.21045426, 0.79361779, -0.00407205], [1.97799850, -2.42859221, 0.45059371], [0.02590404, 0.78277177, -0.80867577]]
-"""Oklab.  Source: Ottosson, "A perceptual color space for image processing", 2020."""
+"""Of linear RGB. Source: Machado, Oliveira, Fernandes, IEEE TVCG 15(6), 2009, severity 1."""
+TO_CONES = [
+    [0.41222147, 0.53633254, 0.05144599],
+    [0.21190350, 0.68069955, 0.10739696],
+    [0.08830246, 0.28171884, 0.62997870],
+]
+TO_LAB = [
+    [0.21045426, 0.79361779, -0.00407205],
+    [1.97799850, -2.42859221, 0.45059371],
+    [0.02590404, 0.78277177, -0.80867577],
+]
+"""Oklab. Source: Ottosson, "A perceptual color space for image processing", 2020."""
 
 
 def appearance(shade: str, vision: str = "normal") -> np.ndarray:
     """Lightness 0..100 and two colour axes as a reader sees them."""
     encoded = np.array(list(bytes.fromhex(shade[1:]))) / 255
     linear = np.where(encoded <= 0.04045, encoded / 12.92, ((encoded + 0.055) / 1.055) ** 2.4)
-    seen: np.ndarray = 100 * np.array(TO_LAB) @ np.cbrt(np.array(TO_CONES) @ np.clip(np.array(VISION[vision]) @ linear, 0, 1))
+    seen: np.ndarray = (
+        100
+        * np.array(TO_LAB)
+        @ np.cbrt(np.array(TO_CONES) @ np.clip(np.array(VISION[vision]) @ linear, 0, 1))
+    )
     return seen
 
 

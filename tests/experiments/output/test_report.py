@@ -25,11 +25,21 @@ def printed(report: Report) -> str:
 
 
 def test_all_forms_have_the_same_cells(tmp_path: Path) -> None:
-    grid = Grid(name="costs", header=("policy", "cost"), rows=(("greedy", Cell("0.25", below="0.2 to 0.3", best=True)),))
-    report = Report("Costs", [Section("All", [grid, Sheet("costs", [{"policy": "greedy", "cost": {"mean": 0.2512}}])])])
+    grid = Grid(
+        name="costs",
+        header=("policy", "cost"),
+        rows=(("greedy", Cell("0.25", below="0.2 to 0.3", best=True)),),
+    )
+    report = Report(
+        "Costs",
+        [Section("All", [grid, Sheet("costs", [{"policy": "greedy", "cost": {"mean": 0.2512}}])])],
+    )
     write_tables(report, tmp_path)
     assert printed(report).split() == ["policy", "cost", "greedy", "0.25"]
-    assert '<td class="text">greedy</td><td><b class="best">0.25</b><small>0.2 to 0.3</small></td>' in as_html(report, {})
+    assert (
+        '<td class="text">greedy</td><td><b class="best">0.25</b><small>0.2 to 0.3</small></td>'
+        in as_html(report, {})
+    )
     assert r"greedy & 0.25 \\" in (tmp_path / "costs.tex").read_text()
     assert (tmp_path / "costs.csv").read_text() == "policy,cost.mean\ngreedy,0.2512\n"
 
@@ -44,25 +54,45 @@ def test_sections_for_one_medium_and_empty_ones() -> None:
     report = Report("Title", sections)
     html = as_html(report, {})
     assert printed(report) == "box:\n  a\nb: c\n\nfor the terminal\n"
-    assert [word for word in ("Both", "Short", "Long", "Empty", "no box") if word in html] == ["Both", "Long"]
+    assert [word for word in ("Both", "Short", "Long", "Empty", "no box") if word in html] == [
+        "Both",
+        "Long",
+    ]
 
 
 @pytest.mark.slow
 def test_figures_are_in_the_page_and_in_files(tmp_path: Path) -> None:
-    drawn = Plot(name="drawn", title="Drawn", caption="", draw=lambda: Figure(figsize=(1, 1)).subplots().figure)
+    drawn = Plot(
+        name="drawn",
+        title="Drawn",
+        caption="",
+        draw=lambda: Figure(figsize=(1, 1)).subplots().figure,
+    )
     absent = Plot(name="absent", title="Absent", caption="", draw=lambda: None)
-    write_page(Report("Title", [Section("", [drawn, absent])]), tmp_path / "report.html", tmp_path / "plots")
+    write_page(
+        Report("Title", [Section("", [drawn, absent])]),
+        tmp_path / "report.html",
+        tmp_path / "plots",
+    )
     html = (tmp_path / "report.html").read_text()
     assert html.count("data:image/png;base64,") == 1
     assert "Absent" not in html
-    assert sorted(path.name for path in (tmp_path / "plots").iterdir()) == ["drawn.pdf", "drawn.png", "drawn.svg"]
+    assert sorted(path.name for path in (tmp_path / "plots").iterdir()) == [
+        "drawn.pdf",
+        "drawn.png",
+        "drawn.svg",
+    ]
 
 
 def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     blocks = [
         *(Text([HOSTILE], style, HOSTILE) for style in ("plain", "list", "code", "note")),
         Facts([(HOSTILE, HOSTILE)]),
-        Grid(name="table", header=(HOSTILE, HOSTILE), rows=((HOSTILE, Cell(HOSTILE, HOSTILE, True, HOSTILE)),)),
+        Grid(
+            name="table",
+            header=(HOSTILE, HOSTILE),
+            rows=((HOSTILE, Cell(HOSTILE, HOSTILE, True, HOSTILE)),),
+        ),
         Sheet("table", [{HOSTILE: HOSTILE}]),
         Plot(name="plot", title=HOSTILE, caption=HOSTILE, draw=lambda: None),
     ]
@@ -74,6 +104,7 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     for text in (printed(report), html, latex, sheet):
         assert "\x1b" not in text
         assert "\u202e" not in text
+
     assert "<script" not in html
     assert '"\\u001b' not in html
     assert "\\input" not in latex
@@ -83,4 +114,7 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
 def test_a_table_that_is_wider_than_the_page_is_halved() -> None:
     grid = Grid(header=tuple("abcdefghijklmnopq"), rows=(tuple("ABCDEFGHIJKLMNOPQ"),))
     tables = as_html(Report("", [Section("", [grid])]), {}).split("<table>")[1:]
-    assert [re.sub(r"<.*?>|\s", "", table) for table in tables] == ["abcdefghiABCDEFGHI", "ajklmnopqAJKLMNOPQ"]
+    assert [re.sub(r"<.*?>|\s", "", table) for table in tables] == [
+        "abcdefghiABCDEFGHI",
+        "ajklmnopqAJKLMNOPQ",
+    ]

@@ -11,7 +11,10 @@ from drlctl.experiments.output.terminal import print_grid, print_lines, wrap_lin
 
 GRID = Grid(
     header=("name", "median ms", "energy mJ", "detail"),
-    rows=(("a", "1.5", "7", "some words that need room"), ("longer", "22.5", "8", "[bold]no markup")),
+    rows=(
+        ("a", "1.5", "7", "some words that need room"),
+        ("longer", "22.5", "8", "[bold]no markup"),
+    ),
     emphasised=1,
     prose="detail",
 )
@@ -52,12 +55,17 @@ def test_columns_that_do_not_fit_are_named(monkeypatch: pytest.MonkeyPatch) -> N
     """The first ones stay; `wide` shows all of them in one line each."""
     lines = shown(18, monkeypatch).splitlines()
     assert lines[:4] == ["        median", "name        ms", "a          1.5", "longer    22.5"]
-    assert " ".join(line.strip() for line in lines[4:]) == "more columns with --wide: energy mJ, detail"
+    assert (
+        " ".join(line.strip() for line in lines[4:])
+        == "more columns with --wide: energy mJ, detail"
+    )
     assert shown(18, monkeypatch, wide=True) == shown(80, monkeypatch)
 
 
 @pytest.mark.parametrize(("no_colour", "coloured"), [(None, True), ("1", False)])
-def test_colour_is_for_terminals(no_colour: str | None, coloured: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colour_is_for_terminals(
+    no_colour: str | None, coloured: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Unless NO_COLOR is set."""
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.delenv("NO_COLOR", raising=False)
@@ -69,7 +77,9 @@ def test_colour_is_for_terminals(no_colour: str | None, coloured: bool, monkeypa
 
 
 def test_text_is_wrapped_on_terminals_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between words, with the next lines indented; a path stays whole, and so does a line in a file."""
+    """Between words, with the next lines indented; a path stays whole, and so does a line in a
+    file.
+    """
     monkeypatch.setenv("COLUMNS", "20")
     line = "  see /a/very/long/path/to/some-file.txt for more"
     assert wrap_line(line) == "  see\n    /a/very/long/path/to/some-file.txt\n    for more"

@@ -45,7 +45,10 @@ def make_record(**changes: object) -> Record:
 def test_what_is_written_is_read(tmp_path: Path) -> None:
     """Records survive writing and reading."""
     path = tmp_path / "deep" / "records.jsonl"
-    records = [make_record(request_id=index, message="snow ☃\n\u2028", predicted_latency_s=1e-9) for index in range(5)]
+    records = [
+        make_record(request_id=index, message="snow ☃\n\u2028", predicted_latency_s=1e-9)
+        for index in range(5)
+    ]
     with RecordWriter(path) as writer:
         writer.write(records[:3])
         writer.write(records[3:])
@@ -54,7 +57,9 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("torn", [1, 20, 300])
-def test_a_torn_last_line_is_skipped_with_a_warning(tmp_path: Path, torn: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_torn_last_line_is_skipped_with_a_warning(
+    tmp_path: Path, torn: int, caplog: pytest.LogCaptureFixture
+) -> None:
     """An incomplete last line is skipped with a warning."""
     path = tmp_path / "records.jsonl"
     with RecordWriter(path) as writer:
@@ -66,7 +71,14 @@ def test_a_torn_last_line_is_skipped_with_a_warning(tmp_path: Path, torn: int, c
     assert ("records.jsonl:2: skipped an incomplete last line" in caplog.text) == (torn > 1)
 
 
-BAD_LINES = (b"not json\n", b'{"run": "r"}\n', b'"\xff\xfe"\n', b"\n", b"[1, 2]\n", b'{"run": "\xff"}\n')
+BAD_LINES = (
+    b"not json\n",
+    b'{"run": "r"}\n',
+    b'"\xff\xfe"\n',
+    b"\n",
+    b"[1, 2]\n",
+    b'{"run": "\xff"}\n',
+)
 
 
 @pytest.mark.parametrize("bad", BAD_LINES)
@@ -98,7 +110,9 @@ def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
         "while True:\n"
         "    writer.write([make_record(request_id=number)]); number += 1\n"
     )
-    process = subprocess.Popen([sys.executable, "-c", program, str(path)], cwd=Path(__file__).parents[3])
+    process = subprocess.Popen(
+        [sys.executable, "-c", program, str(path)], cwd=Path(__file__).parents[3]
+    )
     try:
         deadline_s = time.monotonic() + 30
         while (not path.exists() or path.stat().st_size < 20_000) and time.monotonic() < deadline_s:
@@ -106,6 +120,7 @@ def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
     finally:
         os.kill(process.pid, signal.SIGKILL)
         process.wait()
+
     records = read_records(path)
     assert [record.request_id for record in records] == list(range(len(records)))
     assert len(records) > 5

@@ -20,10 +20,17 @@ def test_a_run_says_what_was_asked(tmp_path: Path) -> None:
     """A run folder has the command, the seeds, versions, the time and the scenario."""
     scenario = toy_scenario()
     command = ["drlctl", "evaluate", "my file.toml"]
-    folder = create_run(tmp_path / "runs", scenario, command=command, seeds=(5, 6), learned="learned", now=NOON)
+    folder = create_run(
+        tmp_path / "runs", scenario, command=command, seeds=(5, 6), learned="learned", now=NOON
+    )
     assert folder.path.name == "toy-20260102-120000"
     info = open_run(folder.path).load_info()
-    assert (info.command, info.seed, info.seeds, info.learned) == ("drlctl evaluate 'my file.toml'", 5, (5, 6), "learned")
+    assert (info.command, info.seed, info.seeds, info.learned) == (
+        "drlctl evaluate 'my file.toml'",
+        5,
+        (5, 6),
+        "learned",
+    )
     assert info.created_at == "2026-01-02T12:00:00+00:00"
     assert {"python", "numpy"} <= info.versions.keys()
     assert folder.load_scenario() == scenario
@@ -31,7 +38,10 @@ def test_a_run_says_what_was_asked(tmp_path: Path) -> None:
 
 def test_automatic_names_never_meet(tmp_path: Path) -> None:
     """Runs that start in the same second get different names."""
-    names = [create_run(tmp_path, toy_scenario(), command=["x"], seeds=(1,), now=NOON).path.name for _ in range(3)]
+    names = [
+        create_run(tmp_path, toy_scenario(), command=["x"], seeds=(1,), now=NOON).path.name
+        for _ in range(3)
+    ]
     assert names == ["toy-20260102-120000", "toy-20260102-120000-2", "toy-20260102-120000-3"]
 
 
@@ -43,7 +53,9 @@ def test_a_given_name_is_never_written_over(tmp_path: Path) -> None:
     assert folder.load_info().command == "first"
 
 
-@pytest.mark.parametrize("name", ["", ".", "..", "../up", "a/b", "-rf", "a b", "x" * 101, "a\n", "é"])
+@pytest.mark.parametrize(
+    "name", ["", ".", "..", "../up", "a/b", "-rf", "a b", "x" * 101, "a\n", "é"]
+)
 def test_names_that_are_no_folder(tmp_path: Path, name: str) -> None:
     """A name that leaves the runs folder or looks like an option is refused."""
     with pytest.raises(InvalidInput, match="a run's name"):
@@ -88,7 +100,11 @@ def test_shipped_scenarios_survive_the_copy(name: str, tmp_path: Path) -> None:
 def test_a_folder_is_played_in_by_one_at_a_time(tmp_path: Path) -> None:
     """Only one process at a time can use a run folder."""
     folder = create_run(tmp_path, toy_scenario(), command=["drlctl"], seeds=[1])
-    with lock_run(folder), pytest.raises(InvalidInput, match="another process uses"), lock_run(folder):
+    with (
+        lock_run(folder),
+        pytest.raises(InvalidInput, match="another process uses"),
+        lock_run(folder),
+    ):
         pass
     with lock_run(folder):
         pass

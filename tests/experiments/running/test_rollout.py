@@ -10,12 +10,24 @@ from drlctl.envs.system import SystemStep
 from drlctl.experiments.running.rollout import OnDevice, run_episode
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision
-from tests.experiments.scenarios import DEVICE, EDGE, Breaking, Coin, Fixed, QueueSystem, ShortestQueue, Undecided, toy_scenario
+from tests.experiments.scenarios import (
+    DEVICE,
+    EDGE,
+    Breaking,
+    Coin,
+    Fixed,
+    QueueSystem,
+    ShortestQueue,
+    Undecided,
+    toy_scenario,
+)
 
 
 def test_every_request_has_one_outcome_and_one_choice() -> None:
     """Every request has one observation, one decision and one outcome."""
-    episode = run_episode(QueueSystem(toy_scenario()), Fixed("edge-only", EDGE), seed=1, num_requests=60)
+    episode = run_episode(
+        QueueSystem(toy_scenario()), Fixed("edge-only", EDGE), seed=1, num_requests=60
+    )
     assert sorted(outcome.request_id for outcome in episode.outcomes) == list(range(60))
     assert all(choice.observation.request_id == key for key, choice in episode.choices.items())
     assert len(episode.choices) == 60
@@ -34,8 +46,12 @@ def test_a_released_policy_decides_as_the_same_policy_here() -> None:
     hosted = QueueSystem(scenario, released=ShortestQueue())
     remote = run_episode(hosted, OnDevice(name="learned"), seed=3, num_requests=60)
     local = run_episode(QueueSystem(scenario), ShortestQueue(), seed=3, num_requests=60)
-    local_decisions = {outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in local.outcomes}
-    assert {outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in remote.outcomes} == local_decisions
+    local_decisions = {
+        outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in local.outcomes
+    }
+    assert {
+        outcome.request_id: (outcome.decision, outcome.latency_s) for outcome in remote.outcomes
+    } == local_decisions
     assert remote.choices == {}
     assert {outcome.decided_by for outcome in remote.outcomes} == {"policy"}
 
@@ -50,9 +66,17 @@ def test_every_outcome_is_counted() -> None:
 
 def test_a_fallback_stands_in_where_a_policy_has_no_decision() -> None:
     """The fallback decides where the policy raises NoDecision, and these decisions are marked."""
-    episode = run_episode(QueueSystem(toy_scenario()), Undecided("half", DEVICE), seed=1, fallback=Fixed("edge-only", EDGE))
+    episode = run_episode(
+        QueueSystem(toy_scenario()),
+        Undecided("half", DEVICE),
+        seed=1,
+        fallback=Fixed("edge-only", EDGE),
+    )
     assert all(choice.fallback == (key % 3 == 0) for key, choice in episode.choices.items())
-    assert all(choice.decision == (EDGE if choice.fallback else DEVICE) for choice in episode.choices.values())
+    assert all(
+        choice.decision == (EDGE if choice.fallback else DEVICE)
+        for choice in episode.choices.values()
+    )
 
 
 def test_without_a_fallback_no_decision_is_an_error() -> None:
@@ -88,7 +112,9 @@ class Twice(QueueSystem):
     def execute(self, decision: Decision) -> SystemStep:
         """Add the previous outcomes to the next step's."""
         step = super().execute(decision)
-        step = msgspec.structs.replace(step, outcomes=(*step.outcomes, *getattr(self, "_before", ())))
+        step = msgspec.structs.replace(
+            step, outcomes=(*step.outcomes, *getattr(self, "_before", ()))
+        )
         self._before = step.outcomes
         return step
 
@@ -102,7 +128,9 @@ class Forgetful(QueueSystem):
         return step if step.observation is not None else SystemStep(observation=None, outcomes=())
 
 
-@pytest.mark.parametrize(("system", "complaint"), [(Twice, "ended twice"), (Forgetful, "expected 60")])
+@pytest.mark.parametrize(
+    ("system", "complaint"), [(Twice, "ended twice"), (Forgetful, "expected 60")]
+)
 def test_broken_promises_are_system_failures(system: type[QueueSystem], complaint: str) -> None:
     """Repeated and missing outcomes raise SystemFailure."""
     with pytest.raises(SystemFailure, match=complaint):

@@ -12,10 +12,39 @@ from tests.experiments.results.test_records import make_record
 def test_errors_by_hand() -> None:
     """Errors of latency, status and cost have hand-computed values."""
     live = [
-        make_record(policy="a", request_id=0, latency_s=0.1, simulated_latency_s=0.11, simulated_status="ok", cost=1.0),
-        make_record(policy="a", request_id=1, latency_s=0.1, simulated_latency_s=0.12, simulated_status="ok", cost=3.0),
-        make_record(policy="b", request_id=0, latency_s=0.1, simulated_latency_s=0.06, simulated_status="ok", cost=1.0),
-        make_record(policy="b", request_id=1, status="deadline", latency_s=0.3, simulated_latency_s=0.2, simulated_status="ok", cost=5.0),
+        make_record(
+            policy="a",
+            request_id=0,
+            latency_s=0.1,
+            simulated_latency_s=0.11,
+            simulated_status="ok",
+            cost=1.0,
+        ),
+        make_record(
+            policy="a",
+            request_id=1,
+            latency_s=0.1,
+            simulated_latency_s=0.12,
+            simulated_status="ok",
+            cost=3.0,
+        ),
+        make_record(
+            policy="b",
+            request_id=0,
+            latency_s=0.1,
+            simulated_latency_s=0.06,
+            simulated_status="ok",
+            cost=1.0,
+        ),
+        make_record(
+            policy="b",
+            request_id=1,
+            status="deadline",
+            latency_s=0.3,
+            simulated_latency_s=0.2,
+            simulated_status="ok",
+            cost=5.0,
+        ),
     ]
     simulated = [
         make_record(policy="a", request_id=0, cost=2.0),
@@ -48,7 +77,9 @@ def test_another_winner_is_said() -> None:
 
 
 def test_nothing_to_compare_is_none() -> None:
-    """Without simulated results, there is no comparison; without common requests, all its figures are None."""
+    """Without simulated results, there is no comparison; without common requests, all its figures
+    are None.
+    """
     assert compare_sim_to_live([make_record()], {}) is None
     gap = compare_sim_to_live([make_record()], tabulate_arms([make_record(seed=2)]))
     assert gap is not None

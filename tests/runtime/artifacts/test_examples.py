@@ -7,15 +7,26 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, Examples, ExitResults, load_examples, load_exit_results, save_examples
+from drlctl.runtime.artifacts.examples import (
+    EXAMPLES_NAME,
+    Examples,
+    ExitResults,
+    load_examples,
+    load_exit_results,
+    save_examples,
+)
 from drlctl.runtime.errors import UnknownModel
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """A folder with two test examples, one of which the only exit classifies correctly."""
-    part = Examples(images=np.arange(32, dtype=np.uint8).reshape(2, 1, 1, 4, 4), labels=np.array([3, 7]))
-    results = ExitResults(correct=np.array([[1, 0]], dtype=np.uint8), entropies=np.array([[0.25, 0.75]]))
+    part = Examples(
+        images=np.arange(32, dtype=np.uint8).reshape(2, 1, 1, 4, 4), labels=np.array([3, 7])
+    )
+    results = ExitResults(
+        correct=np.array([[1, 0]], dtype=np.uint8), entropies=np.array([[0.25, 0.75]])
+    )
     save_examples(tmp_path, {"test": part}, {"test": {"fp32": results}})
     return tmp_path
 
@@ -23,7 +34,9 @@ def directory(tmp_path: Path) -> Path:
 def test_round_trip(directory: Path) -> None:
     """Saved examples are loaded with the same values and dtypes."""
     examples = load_examples(directory, "test")
-    np.testing.assert_array_equal(examples.images, np.arange(32, dtype=np.uint8).reshape(2, 1, 1, 4, 4))
+    np.testing.assert_array_equal(
+        examples.images, np.arange(32, dtype=np.uint8).reshape(2, 1, 1, 4, 4)
+    )
     assert examples.images.dtype == np.uint8
     assert examples.labels.tolist() == [3, 7]
     results = load_exit_results(directory, "test", "fp32")
@@ -49,6 +62,7 @@ def test_corrupt_file_is_refused(directory: Path, tmp_path: Path) -> None:
         path.write_bytes(content)
         with pytest.raises(UnknownModel, match="cannot read"):
             load_examples(directory, "test")
+
     path.unlink()
     with pytest.raises(UnknownModel, match="cannot read"):
         load_examples(directory, "test")

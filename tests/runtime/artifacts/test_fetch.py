@@ -25,7 +25,10 @@ FILE = StoredFile(path="file", sha256=hashlib.sha256(DATA).hexdigest(), num_byte
 
 @dataclass
 class Source:
-    """A session with a controller that has FILE, behind a link with an endless buffer.  It is lost after some queries."""
+    """A session with a controller that has FILE, behind a link with an endless buffer.
+
+    It is lost after some queries.
+    """
 
     num_chunks: float = math.inf
     bytes_per_s: float = 1e9
@@ -49,7 +52,9 @@ class Source:
         self._free_at_s = max(self._free_at_s, self.now_s) + query.max_bytes / self.bytes_per_s
         self.waits_s.append(self._free_at_s - self.now_s)
         if self._draw.random() >= self.loss:
-            self._arriving.append((self._free_at_s + (0.2 if self.now_s > self.longer_from_s else 0.1), query))
+            self._arriving.append(
+                (self._free_at_s + (0.2 if self.now_s > self.longer_from_s else 0.1), query)
+            )
 
     def receive(self, timeout_s: float) -> tuple[Chunk, list[np.ndarray]] | None:
         if not self._arriving or self._arriving[0][0] > self.now_s + timeout_s:
@@ -71,12 +76,21 @@ def test_another_process_goes_on_where_a_download_broke(tmp_path: Path, is_damag
     assert [path.name for path in tmp_path.iterdir()] == [FILE.sha256]
 
 
-@pytest.mark.parametrize(("mbit", "least_mbit", "longest_wait_s"), [(0.05, 0.045, 2.6), (1, 0.9, 0.3), (10, 8, 0.1), (100, 35, 0.06)])
+@pytest.mark.parametrize(
+    ("mbit", "least_mbit", "longest_wait_s"),
+    [(0.05, 0.045, 2.6), (1, 0.9, 0.3), (10, 8, 0.1), (100, 35, 0.06)],
+)
 def test_a_download_fills_a_long_link_but_not_its_buffer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mbit: float, least_mbit: float, longest_wait_s: float
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    mbit: float,
+    least_mbit: float,
+    longest_wait_s: float,
 ) -> None:
     source = Source(bytes_per_s=mbit * 125e3)
-    monkeypatch.setattr("drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s))
+    monkeypatch.setattr(
+        "drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s)
+    )
     fetch_small(source, FILE, ArtifactStore(tmp_path, 0))
     assert len(DATA) / 125e3 / source.now_s > least_mbit
     assert np.quantile(source.waits_s, 0.9) < longest_wait_s
@@ -101,9 +115,13 @@ def test_a_file_that_the_controller_lacks_is_an_error(tmp_path: Path) -> None:
         fetch_file(source, FILE, ArtifactStore(tmp_path, len(DATA)))
 
 
-def test_a_download_recovers_when_the_route_becomes_longer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_download_recovers_when_the_route_becomes_longer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source = Source(longer_from_s=0.3)
-    monkeypatch.setattr("drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s))
+    monkeypatch.setattr(
+        "drlctl.runtime.artifacts.fetch.time", SimpleNamespace(perf_counter=lambda: source.now_s)
+    )
     fetch_small(source, FILE, ArtifactStore(tmp_path, 0))
     assert source.now_s < 6
 

@@ -14,7 +14,12 @@ from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 
 def decision(**changes: object) -> Decision:
     """A valid decision for digits-cnn, with these fields changed."""
-    fields: dict[str, object] = {"model": "digits-cnn", "variant": "int8", "cuts": (1, 3), "exit": 1} | changes
+    fields: dict[str, object] = {
+        "model": "digits-cnn",
+        "variant": "int8",
+        "cuts": (1, 3),
+        "exit": 1,
+    } | changes
     return Decision(**fields)  # type: ignore[arg-type]
 
 
@@ -28,7 +33,9 @@ def decision(**changes: object) -> Decision:
         ({"codec": "zip"}, InvalidDecision, "codec 'zip'"),
     ],
 )
-def test_impossible_decisions_are_refused(digits_model: Path, changes: dict[str, object], error: type[Exception], message: str) -> None:
+def test_impossible_decisions_are_refused(
+    digits_model: Path, changes: dict[str, object], error: type[Exception], message: str
+) -> None:
     """The error for an impossible decision says what the model supports."""
     with pytest.raises(error, match=message):
         load_manifest(digits_model).check(decision(**changes))
@@ -43,9 +50,13 @@ def test_possible_decisions_pass(digits_model: Path) -> None:
 
 
 def test_segments_of_a_tier_are_those_that_decisions_give_it(digits_model: Path) -> None:
-    """`segments` lists exactly the segments that valid decisions use, and the single stages that a node times."""
+    """`segments` lists exactly the segments that valid decisions use, and the single stages that a
+    node times.
+    """
     manifest = load_manifest(digits_model)
-    given: dict[Tier, set[tuple[int, int, int | None]]] = {tier: set(manifest.list_stages()) for tier in TIERS}
+    given: dict[Tier, set[tuple[int, int, int | None]]] = {
+        tier: set(manifest.list_stages()) for tier in TIERS
+    }
     for exit, end in enumerate(manifest.exit_ends):
         for q in range(end + 1):
             for p in range(q + 1):
@@ -54,6 +65,7 @@ def test_segments_of_a_tier_are_those_that_decisions_give_it(digits_model: Path)
                     start, stop = manifest.get_stage_range(one, tier)
                     if start < stop:
                         given[tier].add((start, stop, exit if stop == end else None))
+
     for tier in TIERS:
         assert len(manifest.list_segments(tier)) == len(given[tier])
         assert set(manifest.list_segments(tier)) == given[tier]
@@ -87,6 +99,7 @@ def test_corrupt_segment_is_refused(digits_model: Path, tmp_path: Path) -> None:
     copy.write_bytes(data)
     with pytest.raises(UnknownModel, match="corrupt"):
         read_stored(tmp_path, segment)
+
     copy.unlink()
     with pytest.raises(UnknownModel, match="cannot read"):
         read_stored(tmp_path, segment)

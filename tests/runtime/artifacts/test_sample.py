@@ -34,7 +34,9 @@ def test_images_and_results_belong_together(tmp_path: Path) -> None:
     count = 2 * MAX_SAMPLE + 7
     numbers = np.arange(count)
     examples = Examples(images=numbers.reshape(-1, 1, 1).astype(np.int64), labels=numbers)
-    results = ExitResults(correct=(numbers[None] % 2).astype(np.uint8), entropies=numbers[None] / count)
+    results = ExitResults(
+        correct=(numbers[None] % 2).astype(np.uint8), entropies=numbers[None] / count
+    )
     save_examples(tmp_path, {"test": examples}, {"test": {"fp32": results}})
     loaded, results = load_sample(tmp_path, "test"), load_sample_results(tmp_path, "test", "fp32")
     assert len(loaded.labels) == MAX_SAMPLE

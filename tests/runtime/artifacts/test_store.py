@@ -71,9 +71,15 @@ def test_the_least_recently_used_goes_first(tmp_path: Path) -> None:
     first, second, third, fourth = (bytes([65 + index]) * 10 for index in range(4))
     for data in (first, second, third):
         store.keep(sha256(data), data)
+
     assert store.read(sha256(first)) == first
     store.keep(sha256(fourth), fourth)
-    assert [has(store, sha256(data)) for data in (first, second, third, fourth)] == [True, False, True, True]
+    assert [has(store, sha256(data)) for data in (first, second, third, fourth)] == [
+        True,
+        False,
+        True,
+        True,
+    ]
 
 
 def test_files_in_use_are_never_evicted(tmp_path: Path) -> None:
@@ -108,6 +114,7 @@ def test_a_write_that_breaks_off_halfway_leaves_nothing(tmp_path: Path) -> None:
             store.keep(sha256(data), data)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
     assert list(tmp_path.iterdir()) == []
     store.keep(sha256(data), data)
     assert store.read(sha256(data)) == data
@@ -126,7 +133,11 @@ def test_old_temporary_files_are_removed(tmp_path: Path) -> None:
 
 FILES = [bytes([65 + index]) * (5 * index + 1) for index in range(6)]
 OPERATIONS = st.lists(
-    st.tuples(st.sampled_from(["keep", "read", "damage", "hold", "release"]), st.integers(0, len(FILES) - 1)), max_size=30
+    st.tuples(
+        st.sampled_from(["keep", "read", "damage", "hold", "release"]),
+        st.integers(0, len(FILES) - 1),
+    ),
+    max_size=30,
 )
 
 
@@ -136,7 +147,9 @@ OPERATIONS = st.lists(
 def test_any_operations_keep_the_store_valid(
     tmp_path_factory: pytest.TempPathFactory, operations: list[tuple[str, int]], max_bytes: int
 ) -> None:
-    """After any operations, the store is within its limit, returns the right bytes, and still has the files in use."""
+    """After any operations, the store is within its limit, returns the right bytes, and still has
+    the files in use.
+    """
     directory = tmp_path_factory.mktemp("store")
     store, held, intact = make_store(directory, max_bytes), set[int](), set[int]()
     for operation, index in operations:
@@ -148,7 +161,10 @@ def test_any_operations_keep_the_store_valid(
                     intact.add(index)
                 except NotStored:
                     stuck = [directory / sha256(FILES[other]) for other in held - {index}]
-                    assert len(data) + sum(path.stat().st_size for path in stuck if path.exists()) > max_bytes
+                    assert (
+                        len(data) + sum(path.stat().st_size for path in stuck if path.exists())
+                        > max_bytes
+                    )
             case "read":
                 assert store.read(sha256(data)) in (None, data)
             case "damage" if has(store, sha256(data)):
@@ -160,13 +176,16 @@ def test_any_operations_keep_the_store_valid(
             case "release":
                 store.hold(index, ())
                 held.discard(index)
+
         assert sum(path.stat().st_size for path in directory.glob("[!.]*")) <= max_bytes
         intact = {other for other in intact if has(store, sha256(FILES[other]))} | (held & intact)
         assert all(has(store, sha256(FILES[other])) for other in held & intact)
 
 
 @pytest.mark.parametrize("path", ["/etc/passwd", "../secret", "link"])
-def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(digits_model: Path, tmp_path: Path, path: str) -> None:
+def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(
+    digits_model: Path, tmp_path: Path, path: str
+) -> None:
     """The engine does not open it."""
     model = tmp_path / "model"
     shutil.copytree(digits_model, model)
@@ -174,7 +193,9 @@ def test_a_manifest_from_elsewhere_reaches_no_file_outside_its_folder(digits_mod
     (model / "link").symlink_to(tmp_path / "secret")
     manifest = load_manifest(model)
     own = next(iter(manifest.variants["fp32"].segments.values()))
-    (model / MANIFEST_NAME).write_text((model / MANIFEST_NAME).read_text().replace(f'"{own.path}"', f'"{path}"'))
+    (model / MANIFEST_NAME).write_text(
+        (model / MANIFEST_NAME).read_text().replace(f'"{own.path}"', f'"{path}"')
+    )
     with pytest.raises(UnknownModel, match="not in that folder"):
         Engine(model).preload(variant="fp32")
 
@@ -184,8 +205,14 @@ def test_only_files_that_are_not_held_make_room_on_a_full_disk(tmp_path: Path) -
     hashes = [hashlib.sha256(data).hexdigest() for data in (b"old", b"in use")]
     for sha256, data in zip(hashes, (b"old", b"in use"), strict=True):
         store.keep(sha256, data)
+
     store.hold("release", hashes[1:])
-    assert [store.evict_all(), store.evict_all(), *(has(store, name) for name in hashes)] == [True, False, False, True]
+    assert [store.evict_all(), store.evict_all(), *(has(store, name) for name in hashes)] == [
+        True,
+        False,
+        False,
+        True,
+    ]
 
 
 def test_a_first_download_makes_the_folders_of_the_store(tmp_path: Path) -> None:

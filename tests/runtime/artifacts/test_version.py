@@ -9,7 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Evidence
-from drlctl.runtime.artifacts.manifest import FORMAT, ImageInput, Manifest, SegmentFile, VariantInfo, parse_manifest
+from drlctl.runtime.artifacts.manifest import (
+    FORMAT,
+    ImageInput,
+    Manifest,
+    SegmentFile,
+    VariantInfo,
+    parse_manifest,
+)
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.errors import UnknownModel
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -22,7 +29,9 @@ def with_variant(**changes: Any) -> Manifest:
 
 
 def test_everything_that_decides_the_prediction_counts() -> None:
-    """Files, class names, preprocessing, the meaning of outputs and thresholds each give another version."""
+    """Files, class names, preprocessing, the meaning of outputs and thresholds each give another
+    version.
+    """
     changed = [
         with_variant(segments={"0-1": SegmentFile(path="0-1.onnx", sha256="0" * 64, num_bytes=1)}),
         with_variant(segments={"0-1": SegmentFile(path="0-1.onnx", sha256="1" * 64, num_bytes=1)}),
@@ -36,10 +45,20 @@ def test_everything_that_decides_the_prediction_counts() -> None:
 
 def test_measurements_and_hosts_do_not_count() -> None:
     """The list of such fields has no name that is not a field."""
-    measured = with_variant(stage_reference_s=(1.0, 2.0, 3.0), accuracy={"test": (0.5, 0.6)}, reconstruction_ssim=(1.0, 0.5, 0.2, 0.1))
-    elsewhere = replace(measured, built_on="another", dataset="/another/folder", images=ImageInput(decode_s=0.1))
+    measured = with_variant(
+        stage_reference_s=(1.0, 2.0, 3.0),
+        accuracy={"test": (0.5, 0.6)},
+        reconstruction_ssim=(1.0, 0.5, 0.2, 0.1),
+    )
+    elsewhere = replace(
+        measured, built_on="another", dataset="/another/folder", images=ImageInput(decode_s=0.1)
+    )
     assert elsewhere.version == TINY.version
-    assert {name for kind in (Manifest, VariantInfo, ImageInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION
+    assert {
+        name
+        for kind in (Manifest, VariantInfo, ImageInput, Evidence)
+        for name in kind.__struct_fields__
+    } >= NOT_IN_VERSION
 
 
 def test_a_new_field_counts_only_without_its_default() -> None:
@@ -63,8 +82,10 @@ def test_a_version_in_the_file_is_not_trusted() -> None:
 
 
 def test_another_format_is_one_clear_error() -> None:
-    """Also if its fields are unknown.  A manifest without a format has the first one."""
-    with pytest.raises(UnknownModel, match=f"upgrade drlctl on this host: the file .*format {FORMAT + 1}"):
+    """Also if its fields are unknown. A manifest without a format has the first one."""
+    with pytest.raises(
+        UnknownModel, match=f"upgrade drlctl on this host: the file .*format {FORMAT + 1}"
+    ):
         parse_manifest(msgspec.json.encode({"format": FORMAT + 1}), "the file")
     without = {name: value for name, value in msgspec.to_builtins(TINY).items() if name != "format"}
     with pytest.raises(UnknownModel, match=r"has format 1.*add the model again"):

@@ -31,8 +31,11 @@ def test_no_period_exceeds_the_budget_wherever_it_begins(bursts: list[tuple[floa
             if not accounts.is_used_up(balance.traffic):
                 accounts.spend(balance.traffic, 1)
                 spent_at_s.append(now_s)
+
     assert spent_at_s
-    assert (np.searchsorted(spent_at_s, np.add(spent_at_s, 1000), "right") - np.arange(len(spent_at_s))).max() <= 100
+    assert (
+        np.searchsorted(spent_at_s, np.add(spent_at_s, 1000), "right") - np.arange(len(spent_at_s))
+    ).max() <= 100
 
 
 def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None:
@@ -47,25 +50,47 @@ def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None
 
 def test_a_goal_is_at_risk_then_violated_and_met_again() -> None:
     balance, states = open_accounts(in_time=0.9), []
-    for number, is_missed in ((1000, False), (20, True), (50, True), (150, True), (800, False), (1000, False)):
+    for number, is_missed in (
+        (1000, False),
+        (20, True),
+        (50, True),
+        (150, True),
+        (800, False),
+        (1000, False),
+    ):
         for _ in range(number):
             accounts.count_request(balance, is_missed)
         (view,) = accounts.view_goals(balance)
         states.append((view.state, round(view.price)))
-    assert states == [("met", 0), ("met", 88), ("at risk", 99), ("violated", 99), ("violated", 0), ("met", 0)]
+
+    assert states == [
+        ("met", 0),
+        ("met", 88),
+        ("at risk", 99),
+        ("violated", 99),
+        ("violated", 0),
+        ("met", 0),
+    ]
 
 
 def test_each_episode_begins_without_a_price() -> None:
     balance = open_accounts(in_time=0.99)
     accounts.count_request(balance, True)
-    assert accounts.compute_prices(accounts.set_goals(balance, DeviceGoals(in_time=0.9, period_s=1000)))[0] > 0
+    assert (
+        accounts.compute_prices(
+            accounts.set_goals(balance, DeviceGoals(in_time=0.9, period_s=1000))
+        )[0]
+        > 0
+    )
     accounts.restart(balance)
     assert accounts.compute_prices(balance) == (0, 0, 0)
 
 
 @pytest.mark.parametrize("joules", [1e-3, 50.0])
 @pytest.mark.parametrize("num_misses", [0, 30])
-def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joules: float, num_misses: int) -> None:
+def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(
+    joules: float, num_misses: int
+) -> None:
     balance = open_accounts(in_time=0.99, energy_joules=joules)
     accounts.charge_energy(balance, joules, True)
     for _ in range(num_misses):
@@ -76,14 +101,19 @@ def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joul
 
 
 @pytest.mark.parametrize("clock_s", [0.0, 4e9])
-def test_accounts_outlast_restarts_with_any_clock_and_other_limits(tmp_path: Path, clock_s: float) -> None:
+def test_accounts_outlast_restarts_with_any_clock_and_other_limits(
+    tmp_path: Path, clock_s: float
+) -> None:
     ledger = Ledger()
     ledger.advance(DeviceGoals(traffic_bytes=1e9), 5.0)
     ledger.charge_traffic(9e7)
     ledger.correct_traffic(50_000_000)
     save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(ledger))
     with mock.patch("time.time", return_value=clock_s):
-        save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(load_ledger(tmp_path / "ledger.json")))
+        save_ledger(
+            tmp_path / "ledger.json", msgspec.to_builtins(load_ledger(tmp_path / "ledger.json"))
+        )
+
     (tmp_path / "ledger.json").write_text("")
     again = load_ledger(tmp_path / "ledger.json")
     again.advance(DeviceGoals(traffic_bytes=5e8), 0.0)
@@ -123,7 +153,9 @@ def test_a_time_without_a_budget_saves_nothing_up() -> None:
         (0.93, 100, 7, "SLO met on pi: 93.00% of requests were on time (target 93%)"),
     ],
 )
-def test_an_slo_is_violated_below_its_target_at_any_price(target: float, num_requests: int, num_missed: int, text: str) -> None:
+def test_an_slo_is_violated_below_its_target_at_any_price(
+    target: float, num_requests: int, num_missed: int, text: str
+) -> None:
     balance = open_accounts(in_time=target)
     for number in range(num_requests):
         accounts.count_request(balance, number < num_missed)
@@ -132,7 +164,10 @@ def test_an_slo_is_violated_below_its_target_at_any_price(target: float, num_req
 
 def test_the_worst_device_has_the_lowest_attainment_or_the_highest_use() -> None:
     devices = {
-        name: (GoalView("in_time", "violated", 0.99, value), GoalView("traffic_bytes", "met", 2e6, value * 1e6))
+        name: (
+            GoalView("in_time", "violated", 0.99, value),
+            GoalView("traffic_bytes", "met", 2e6, value * 1e6),
+        )
         for name, value in (("low", 0.5), ("high", 0.9))
     }
     slo, traffic = summarise_goals(devices)

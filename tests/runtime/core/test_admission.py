@@ -17,7 +17,9 @@ from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, SlowdownEstim
         (0.0, 0.1, -1.0, "deadline"),
     ],
 )
-def test_a_request_may_wait_for_most_of_its_slack(wait_s: float, needed_s: float, left_s: float, reason: str | None) -> None:
+def test_a_request_may_wait_for_most_of_its_slack(
+    wait_s: float, needed_s: float, left_s: float, reason: str | None
+) -> None:
     """A request is refused if it would wait for nearly all its slack, or cannot be in time at all."""
     refusal = refuse_if_late(wait_s, needed_s, left_s)
     assert (refusal.reason if refusal is not None else None) == reason
@@ -34,14 +36,18 @@ def test_a_slow_host_is_noticed_and_a_stall_is_not() -> None:
 
 
 def test_a_fast_host_is_known_after_one_computation() -> None:
-    """One short computation suffices, so that requests which fit are not refused because the model was built on a slow host."""
+    """One short computation suffices, so that requests which fit are not refused because the model
+    was built on a slow host.
+    """
     slowdown = SlowdownEstimate(is_fixed=False)
     slowdown.add(0.01, 0.1, 5.0)
     assert slowdown.estimate_least(5.0) == pytest.approx(0.1)
 
 
 def test_old_measurements_refuse_nothing() -> None:
-    """After a while without measurements, an emulated tier is as fast as configured, and the speed of a real host is unknown."""
+    """After a while without measurements, an emulated tier is as fast as configured, and the speed
+    of a real host is unknown.
+    """
     for is_fixed in (True, False):
         slowdown = SlowdownEstimate(is_fixed)
         slowdown.add(0.05, 0.01, 1.0)

@@ -41,7 +41,9 @@ A, B = b"device-A", b"device-B"
 
 def messages_to(out: list[Instruction], peer: bytes) -> list[object]:
     """The messages sent to one downstream peer."""
-    return list(sent([item for item in out if isinstance(item, Send) and item.peer == peer], "down"))
+    return list(
+        sent([item for item in out if isinstance(item, Send) and item.peer == peer], "down")
+    )
 
 
 def start(peer: bytes, at_s: float, seed: int = 1, decides: bool = False) -> Received:
@@ -57,7 +59,12 @@ def passed_up(out: list[Instruction]) -> list[Work]:
 
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("work"), st.integers(0, 3), st.sampled_from([(0, 3), (0, 2), (0, 0)]), st.sampled_from([0.05, 0.5])),
+        st.tuples(
+            st.just("work"),
+            st.integers(0, 3),
+            st.sampled_from([(0, 3), (0, 2), (0, 0)]),
+            st.sampled_from([0.05, 0.5]),
+        ),
         st.tuples(st.just("done")),
         st.tuples(st.just("answer")),
         st.tuples(st.just("tick")),
@@ -67,9 +74,13 @@ STEPS = st.lists(
 
 
 def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[object]]:
-    """Messages to device A after each step.  Before the steps in `starts`, device B starts an episode."""
+    """Messages to device A after each step.
+
+    Before the steps in `starts`, device B starts an episode.
+    """
     node, at_s, by_step = make_node("edge"), 1.0, list[list[object]]()
-    node.handle(start(A, at_s))  # so that the client's number and the messages' sizes are the same in both runs
+    # So that the client's number and the messages' sizes are the same in both runs.
+    node.handle(start(A, at_s))
     running, upstream = list[tuple[int, bool]](), list[Work]()
 
     def do(event: Event) -> None:
@@ -91,15 +102,20 @@ def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[ob
             do(computed(request_id, at_s - 0.01, at_s, [LOGITS if ends_here else features()]))
         elif kind == "answer" and upstream:
             message = upstream.pop(0)
-            result = Result(request_id=message.request_id, client=message.client, exit=1, spans=(Span(),))
+            result = Result(
+                request_id=message.request_id, client=message.client, exit=1, spans=(Span(),)
+            )
             do(received(result, [LOGITS], at_s=at_s, source="up"))
         else:
             do(tick(at_s))
-    return [sorted(messages, key=repr) for messages in by_step]  # those of one instant have no order
+    # Those of one instant have no order.
+    return [sorted(messages, key=repr) for messages in by_step]
 
 
 @given(steps=STEPS, starts=st.sets(st.integers(0, 29)))
-def test_another_clients_episodes_change_nothing(steps: list[tuple[object, ...]], starts: set[int]) -> None:
+def test_another_clients_episodes_change_nothing(
+    steps: list[tuple[object, ...]], starts: set[int]
+) -> None:
     """Device A gets the same messages at the same times, whether or not device B starts episodes."""
     assert run_steps(steps, starts) == run_steps(steps, set())
 
@@ -107,23 +123,37 @@ def test_another_clients_episodes_change_nothing(steps: list[tuple[object, ...]]
 def test_an_episode_drops_its_own_clients_requests_only() -> None:
     """A new episode drops only its client's requests, on this node and upstream."""
     edge, cloud = make_node("edge"), make_node("cloud", upstream=False)
-    out = edge.handle(work(1, 1.0, (0, 0), 0, peer=A)) + edge.handle(work(1, 1.0, (0, 0), 0, peer=B))
+    out = edge.handle(work(1, 1.0, (0, 0), 0, peer=A)) + edge.handle(
+        work(1, 1.0, (0, 0), 0, peer=B)
+    )
     first, second = passed_up(out)
     for message in (first, second):
-        cloud.handle(msgspec.structs.replace(work(1, 1.0, (0, 0), 0, peer=b"edge"), message=message))
+        cloud.handle(
+            msgspec.structs.replace(work(1, 1.0, (0, 0), 0, peer=b"edge"), message=message)
+        )
+
     edge.handle(work(2, 1.0, (0, 3), 0, peer=A))
     edge.handle(work(2, 1.0, (0, 3), 0, peer=B))
     out = edge.handle(start(B, 1.1))
     (begun,) = [message for message in sent(out, "up") if isinstance(message, StartEpisode)]
     assert edge.node.collect_telemetry(1.1)[0].num_waiting == 0
-    assert sent(cloud.handle(received(begun, at_s=1.1, peer=b"edge")), "down") == [EpisodeStarted(seed=1, client=begun.client)]
+    assert sent(cloud.handle(received(begun, at_s=1.1, peer=b"edge")), "down") == [
+        EpisodeStarted(seed=1, client=begun.client)
+    ]
     done = cloud.handle(computed(1, 1.0, 1.2, [LOGITS]))
     assert runs(done) == [], "B's request waited in the cloud"
     (response,) = sent(done, "down")
     assert isinstance(response, Result)
     assert (response.request_id, response.client) == (1, first.client)
-    assert [type(message) for message in messages_to(edge.handle(received(response, [LOGITS], at_s=1.3, source="up")), A)] == [Result]
-    assert [type(message) for message in messages_to(edge.handle(computed(2, 1.0, 1.3, [LOGITS])), A)] == [Result]
+    assert [
+        type(message)
+        for message in messages_to(
+            edge.handle(received(response, [LOGITS], at_s=1.3, source="up")), A
+        )
+    ] == [Result]
+    assert [
+        type(message) for message in messages_to(edge.handle(computed(2, 1.0, 1.3, [LOGITS])), A)
+    ] == [Result]
     assert edge.handle(tick(9.0))
     assert edge.node.counters["results"] == 2
 
@@ -142,11 +172,20 @@ def test_a_resumed_episode_moves_the_links_of_all_tiers_and_drops_nothing() -> N
 def test_episodes_can_start_side_by_side() -> None:
     """Two devices can start episodes with the same seed at the same time."""
     edge = make_node()
-    starts = [message for peer in (A, B) for message in sent(edge.handle(start(peer, 1.0)), "up") if isinstance(message, StartEpisode)]
+    starts = [
+        message
+        for peer in (A, B)
+        for message in sent(edge.handle(start(peer, 1.0)), "up")
+        if isinstance(message, StartEpisode)
+    ]
     assert starts[0].client != starts[1].client
-    edge.handle(received(Ack(request_id=-1), at_s=1.05, source="up"))  # one probe measures the link for both
+
+    # One probe measures the link for both.
+    edge.handle(received(Ack(request_id=-1), at_s=1.05, source="up"))
     for peer, message in zip((B, A), reversed(starts), strict=True):
-        out = edge.handle(received(EpisodeStarted(seed=1, client=message.client), at_s=1.1, source="up"))
+        out = edge.handle(
+            received(EpisodeStarted(seed=1, client=message.client), at_s=1.1, source="up")
+        )
         assert messages_to(out, peer) == [EpisodeStarted(seed=1)]
 
 
@@ -161,6 +200,7 @@ def test_shared_state_begins_anew_when_nobody_else_is_present() -> None:
         device.handle(start(b"client", at_s, decides=True))
         (observation,) = sent(device.handle(submit(2, at_s)), "down")
         rates.append(observation.arrival_rate_per_s)  # type: ignore[union-attr]
+
     assert rates[0] > 1.5
     assert rates[1] == pytest.approx(1.0)
 
@@ -205,22 +245,32 @@ def pong_of(node: Machine) -> object:
 # ---------------------------------------------------------------- answers after the deadline
 
 
-@pytest.mark.parametrize("ticks", [(), (1.2,), (1.1, 1.2, 1.25)], ids=["no tick", "one at the deadline", "several"])
-@pytest.mark.parametrize(("at_s", "status"), [(1.2 - 1e-9, "ok"), (1.2, "deadline"), (1.3, "deadline")])
+@pytest.mark.parametrize(
+    "ticks", [(), (1.2,), (1.1, 1.2, 1.25)], ids=["no tick", "one at the deadline", "several"]
+)
+@pytest.mark.parametrize(
+    ("at_s", "status"), [(1.2 - 1e-9, "ok"), (1.2, "deadline"), (1.3, "deadline")]
+)
 @pytest.mark.parametrize("cuts", [(3, 3), (0, 3)], ids=["computed here", "answered above"])
-def test_a_response_after_its_deadline_is_late(cuts: tuple[int, int], at_s: float, status: str, ticks: tuple[float, ...]) -> None:
+def test_a_response_after_its_deadline_is_late(
+    cuts: tuple[int, int], at_s: float, status: str, ticks: tuple[float, ...]
+) -> None:
     """A result after the deadline fails the request, and the client gets one outcome."""
     device = make_device()
     device.handle(submit(1, 1.0, decision(cuts), deadline_s=1.2 - 1.0))
     out = [item for tick_s in ticks if tick_s <= at_s for item in device.handle(tick(tick_s))]
-    result = received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up")
+    result = received(
+        Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up"
+    )
     out += device.handle(computed(1, 1.0, at_s, [LOGITS]) if cuts == (3, 3) else result)
     (outcome,) = [message for message in sent(out, "down") if isinstance(message, Outcome)]
     assert outcome.status == status
     if status == "deadline":
         assert outcome.prediction is None
     if cuts == (3, 3):
-        assert outcome.energy_joules == pytest.approx(2 * outcome.latency_s), "the job runs until it is cancelled"
+        assert outcome.energy_joules == pytest.approx(2 * outcome.latency_s), (
+            "the job runs until it is cancelled"
+        )
 
 
 @pytest.mark.parametrize(("at_s", "expected"), [(1.2 - 1e-9, Result), (1.2, Failure)])
@@ -229,8 +279,12 @@ def test_a_node_sends_no_response_after_the_budget(at_s: float, expected: type) 
     for cuts in ((0, 3), (0, 0)):
         edge = make_node()
         edge.handle(work(1, 1.0, cuts, 0, budget_s=1.2 - 1.0))
-        result = received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up")
-        (response,) = sent(edge.handle(computed(1, 1.0, at_s, [LOGITS]) if cuts == (0, 3) else result), "down")
+        result = received(
+            Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up"
+        )
+        (response,) = sent(
+            edge.handle(computed(1, 1.0, at_s, [LOGITS]) if cuts == (0, 3) else result), "down"
+        )
         assert isinstance(response, expected)
         assert isinstance(response, Result) or response.status == "deadline"
 
@@ -246,5 +300,9 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
         new = clients.find(b"%d" % index, 0)
         assert clients.find(b"steady", 0) is steady
         assert new.number != steady.number
-    numbers = {clients.find(b"%d" % index, 0).number for index in range(10 * MAX_CLIENTS - 100, 10 * MAX_CLIENTS)}
+
+    numbers = {
+        clients.find(b"%d" % index, 0).number
+        for index in range(10 * MAX_CLIENTS - 100, 10 * MAX_CLIENTS)
+    }
     assert len(numbers) == 100

@@ -1,4 +1,6 @@
-"""Tests of requests that miss their SLO: they get a response, but never at the cost of one that can be on time."""
+"""Tests of requests that miss their SLO: they get a response, but never at the cost of one that can
+be on time.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,21 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize(("grace_s", "status"), [(5.0, "late"), (0.01, "deadline"), (0.0, "deadline")])
-def test_a_response_after_the_slo_is_delivered_until_the_timeout(place: str, grace_s: float, status: str) -> None:
+@pytest.mark.parametrize(
+    ("grace_s", "status"), [(5.0, "late"), (0.01, "deadline"), (0.0, "deadline")]
+)
+def test_a_response_after_the_slo_is_delivered_until_the_timeout(
+    place: str, grace_s: float, status: str
+) -> None:
     site = ExactSite(PLACES[place])
     site.request(TOO_SHORT_S, grace_s=grace_s)
     (outcome,) = site.finish()
     assert (outcome.status, outcome.prediction is not None) == (status, status == "late")
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
-    assert [(each.status, each.num_requests) for each in site.device.status(0, site.clock.now_s).decisions] == [(status, 1)]
+    assert [
+        (each.status, each.num_requests)
+        for each in site.device.status(0, site.clock.now_s).decisions
+    ] == [(status, 1)]
 
 
 @pytest.mark.parametrize("place", PLACES)
@@ -94,7 +103,9 @@ def test_late_work_of_one_tenant_leaves_room_for_that_of_another() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("max_in_flight", [1, 64])
-@pytest.mark.parametrize(("slowdown", "slo_s"), [(1.0, TOO_SHORT_S), (3.0, 1.5 * JOB_S)], ids=["known", "unexpected"])
+@pytest.mark.parametrize(
+    ("slowdown", "slo_s"), [(1.0, TOO_SHORT_S), (3.0, 1.5 * JOB_S)], ids=["known", "unexpected"]
+)
 def test_an_overloaded_site_makes_progress_when_every_request_is_late(
     place: str, max_in_flight: int, slowdown: float, slo_s: float
 ) -> None:

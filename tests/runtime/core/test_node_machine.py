@@ -77,7 +77,17 @@ def test_a_node_without_stages_relays() -> None:
     out = edge.handle(work(7, 1.0, cuts=(1, 1), stage=1))
     assert runs(out) == []
     assert len(sent(out, "up")) == 1
-    down = sent(edge.handle(received(Result(request_id=7, exit=1, spans=(Span(dwell_s=0.1),)), [LOGITS], at_s=1.4, source="up")), "down")
+    down = sent(
+        edge.handle(
+            received(
+                Result(request_id=7, exit=1, spans=(Span(dwell_s=0.1),)),
+                [LOGITS],
+                at_s=1.4,
+                source="up",
+            )
+        ),
+        "down",
+    )
     (result,) = down
     assert isinstance(result, Result)
     assert result.spans[0].upstream_s == pytest.approx(0.4)
@@ -147,7 +157,9 @@ def test_wrong_tensors_are_refused_and_the_node_goes_on() -> None:
     """Unexpected tensors fail with `bad_input`, and the next request runs."""
     edge = make_node()
     bad = Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=1.0)
-    failure = only(sent(edge.handle(received(bad, [np.zeros(3, np.float32)], at_s=1.0)), "down"), Failure)
+    failure = only(
+        sent(edge.handle(received(bad, [np.zeros(3, np.float32)], at_s=1.0)), "down"), Failure
+    )
     assert isinstance(failure, Failure)
     assert failure.status == "bad_input"
     assert "carries uint8[1, 1, 2, 2]" in failure.message
@@ -185,12 +197,20 @@ def test_refused_messages_are_not_outstanding() -> None:
 def test_an_episode_drops_delayed_messages() -> None:
     """A new episode first drops its client's delayed messages."""
     edge = make_node()
-    (passed_up,) = [item for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1)) if isinstance(item, Send) and item.target == "up"]
+    (passed_up,) = [
+        item
+        for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1))
+        if isinstance(item, Send) and item.target == "up"
+    ]
     cancel, drop, *others = edge.handle(start_episode(1, 1.1))
     assert cancel.message == Cancel(request_id=7)
-    assert drop == RestartLinks(client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, downstream=b"client")
+    assert drop == RestartLinks(
+        client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, downstream=b"client"
+    )
     assert [type(message) for message in sent(others, "up")] == [StartEpisode, Ping]
-    assert {extract_client(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}
+    assert {extract_client(item.request_id) for item in others if isinstance(item, Send)} == {
+        NOBODY
+    }
 
 
 def test_requests_of_a_silent_upstream_node_fail() -> None:
@@ -209,7 +229,9 @@ def test_a_refused_send_upwards_is_peer_lost() -> None:
     """If a message upstream cannot be sent, its request fails at once."""
     edge = make_node()
     edge.handle(work(1, 0.7, (0, 0), 0))
-    failure = only(sent(edge.handle(Undelivered(target="up", request_id=1, at_s=0.7)), "down"), Failure)
+    failure = only(
+        sent(edge.handle(Undelivered(target="up", request_id=1, at_s=0.7)), "down"), Failure
+    )
     assert isinstance(failure, Failure)
     assert failure.status == "peer_lost"
 
@@ -217,7 +239,9 @@ def test_a_refused_send_upwards_is_peer_lost() -> None:
 def test_a_late_result_is_counted_not_answered() -> None:
     """A result for an ended request is counted and ignored."""
     edge = make_node()
-    out = edge.handle(received(Result(request_id=5, exit=1, spans=()), [LOGITS], at_s=1.0, source="up"))
+    out = edge.handle(
+        received(Result(request_id=5, exit=1, spans=()), [LOGITS], at_s=1.0, source="up")
+    )
     assert sent(out, "down") == []
     assert edge.node.counters["late_results"] == 1
 
@@ -250,7 +274,10 @@ def test_an_episode_starts_after_the_upstream_node() -> None:
     out = edge.handle(start_episode(5, 1.0))
     pings = [m for m in sent(out, "up") if isinstance(m, Ping)]
     assert sent(edge.handle(episode_started(5, 1.1)), "down") == []
-    down = sent(edge.handle(received(Pong(sequence=pings[0].sequence, nodes=()), at_s=1.2, source="up")), "down")
+    down = sent(
+        edge.handle(received(Pong(sequence=pings[0].sequence, nodes=()), at_s=1.2, source="up")),
+        "down",
+    )
     assert down == [EpisodeStarted(seed=5)]
 
 
@@ -283,11 +310,19 @@ def test_only_upstream_nodes_can_answer(message: Message) -> None:
     assert edge.handle(received(message, tensors, at_s=1.1, peer=b"stranger")) == []
     assert edge.node.collect_telemetry(1.1) == known
     assert edge.node.counters["unexpected"] == 1
-    response = edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
+    response = edge.handle(
+        received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up")
+    )
     assert isinstance(only(sent(response, "down"), Result), Result)
 
 
-@pytest.mark.parametrize("late", [Result(request_id=7, exit=1, spans=(Span(),)), Failure(request_id=7, status="overload", message="")])
+@pytest.mark.parametrize(
+    "late",
+    [
+        Result(request_id=7, exit=1, spans=(Span(),)),
+        Failure(request_id=7, status="overload", message=""),
+    ],
+)
 def test_a_late_response_does_not_end_a_newer_request(late: Result | Failure) -> None:
     """A late response does not end a newer request with the same id."""
     edge = make_node()
@@ -296,7 +331,9 @@ def test_a_late_response_does_not_end_a_newer_request(late: Result | Failure) ->
     edge.handle(work(7, 1.3, (0, 3), 0))
     tensors = [LOGITS] if isinstance(late, Result) else []
     assert edge.handle(received(late, tensors, at_s=1.31, source="up")) == []
-    assert isinstance(only(sent(edge.handle(computed(7, 1.3, 1.4, [LOGITS])), "down"), Result), Result)
+    assert isinstance(
+        only(sent(edge.handle(computed(7, 1.3, 1.4, [LOGITS])), "down"), Result), Result
+    )
 
 
 def test_status_tells_who_it_is() -> None:
@@ -330,7 +367,10 @@ def test_an_ended_request_causes_no_tick() -> None:
 
 
 def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its sender gets a failure, or is cut off if its message has no response. Then the node goes on."""
+    """Its sender gets a failure, or is cut off if its message has no response.
+
+    Then the node goes on.
+    """
     edge = make_node()
 
     def broken(*arguments: object) -> None:
@@ -341,10 +381,18 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         patch.setattr(edge.node.down, "register", broken)
         note, *response = edge.handle(received(StatusQuery(request_id=3), at_s=1.0))
         assert isinstance(note, Note)
-        assert (note.level, note.details["event"], note.details["error"]) == ("error", "StatusQuery", "ZeroDivisionError: ")
+        assert (note.level, note.details["event"], note.details["error"]) == (
+            "error",
+            "StatusQuery",
+            "ZeroDivisionError: ",
+        )
         (failure,) = sent(response, "down")
         assert isinstance(failure, Failure)
         assert (failure.request_id, failure.status) == (3, "internal")
-        assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"downstream"))[1:] == [CutOff(peer=b"downstream")]
-    assert isinstance(only(sent(edge.handle(received(Ping(sequence=1), at_s=1.0)), "down"), Pong), Pong)
+        assert edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"downstream"))[1:] == [
+            CutOff(peer=b"downstream")
+        ]
+    assert isinstance(
+        only(sent(edge.handle(received(Ping(sequence=1), at_s=1.0)), "down"), Pong), Pong
+    )
     assert edge.node.counters["faults"] == 2

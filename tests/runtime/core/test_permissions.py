@@ -78,19 +78,30 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
 def test_each_message_needs_a_role(keyring: Keyring, message: Message, roles: set[Role]) -> None:
     """The role belongs to the key of the sender."""
     rules = permissions(keyring)
-    assert {role for role in get_args(Role) if not rules.find_refusal("down", message, holder(role))} == roles
+    assert {
+        role for role in get_args(Role) if not rules.find_refusal("down", message, holder(role))
+    } == roles
     assert rules.find_refusal("down", message, None)
-    assert not permissions(None).find_refusal("down", message, None), "without keys the sender is a process of this host"
+    assert not permissions(None).find_refusal("down", message, None), (
+        "without keys the sender is a process of this host"
+    )
 
 
 def test_upstream_nodes_and_controllers_only_answer(keyring: Keyring) -> None:
     """With and without keys."""
     for rules in (permissions(keyring), permissions(None)):
-        assert [bool(rules.find_refusal("controller", message, None)) for message in (DECIDED, Refused(request_id=1, message=""))] == [
+        assert [
+            bool(rules.find_refusal("controller", message, None))
+            for message in (DECIDED, Refused(request_id=1, message=""))
+        ] == [
             True,
             False,
         ]
-        assert all(rules.find_refusal(source, message, None) for source in ("controller", "up") for message in (START, SUBMIT))  # type: ignore[arg-type]
+        assert all(
+            rules.find_refusal(source, message, None)
+            for source in ("controller", "up")
+            for message in (START, SUBMIT)
+        )  # type: ignore[arg-type]
         assert not rules.find_refusal("up", Pong(sequence=1, nodes=()), None)
 
 
@@ -103,13 +114,22 @@ CLAIMS = (
 
 @pytest.mark.parametrize("message", CLAIMS, ids=lambda value: type(value).__name__)
 def test_nobody_trains_under_the_name_of_another(keyring: Keyring, message: Message) -> None:
-    """An edge knows the keys of its devices. The cloud knows those of edges, which speak for their devices."""
+    """An edge knows the keys of its devices.
+
+    The cloud knows those of edges, which speak for their devices.
+    """
     assert not permissions(keyring).find_refusal("down", message, holder("peer", name="device"))
-    assert "device" in permissions(keyring).find_refusal("down", message, holder("peer", name="device-1"))
-    assert permissions(keyring, "cloud").find_refusal("down", message, holder("peer", name="edge")), "device has a key of its own here"
+    assert "device" in permissions(keyring).find_refusal(
+        "down", message, holder("peer", name="device-1")
+    )
+    assert permissions(keyring, "cloud").find_refusal(
+        "down", message, holder("peer", name="edge")
+    ), "device has a key of its own here"
     if isinstance(message, Join):
         unknown = Join(job="j", client="device-7", num_examples=1)
-        assert not permissions(keyring, "cloud").find_refusal("down", unknown, holder("peer", name="edge"))
+        assert not permissions(keyring, "cloud").find_refusal(
+            "down", unknown, holder("peer", name="edge")
+        )
         assert permissions(keyring).find_refusal("down", unknown, holder("peer", name="edge"))
 
 
@@ -117,8 +137,14 @@ def test_an_edge_is_trusted_by_its_key(keyring: Keyring) -> None:
     """A node with keys cannot be led to a connection without them."""
     place = "tcp://127.0.0.1:1"
     assert trusts_edge(keyring, insert_key(place, keyring.own.public))
-    assert not any(trusts_edge(keyring, address) for address in (place, insert_key(place, KEYS["device"]), insert_key(place, "0" * 64)))
-    assert (trusts_edge(None, place), trusts_edge(None, insert_key(place, keyring.own.public))) == (True, False)
+    assert not any(
+        trusts_edge(keyring, address)
+        for address in (place, insert_key(place, KEYS["device"]), insert_key(place, "0" * 64))
+    )
+    assert (trusts_edge(None, place), trusts_edge(None, insert_key(place, keyring.own.public))) == (
+        True,
+        False,
+    )
 
 
 def test_every_role_has_messages() -> None:

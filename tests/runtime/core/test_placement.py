@@ -22,13 +22,28 @@ CASES = (
 @pytest.mark.parametrize(("cuts", "exit", "name"), CASES)
 def test_placements_by_hand(cuts: tuple[int, int], exit: int, name: str) -> None:
     """Each combination of tiers has its name, also with an early exit."""
-    assert describe_placement(Decision(model="m", variant="fp32", cuts=cuts, exit=exit), (3, 7)) == name
+    assert (
+        describe_placement(Decision(model="m", variant="fp32", cuts=cuts, exit=exit), (3, 7))
+        == name
+    )
 
 
 def test_every_placement_has_a_place_in_reports() -> None:
     """Reports list all placements."""
-    names = {describe_placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,)) for p in range(5) for q in range(p, 5)}
-    assert names == {"device", "device+edge", "edge", "device+edge+cloud", "device+cloud", "edge+cloud", "cloud"}
+    names = {
+        describe_placement(Decision(model="m", variant="v", cuts=(p, q), exit=0), (4,))
+        for p in range(5)
+        for q in range(p, 5)
+    }
+    assert names == {
+        "device",
+        "device+edge",
+        "edge",
+        "device+edge+cloud",
+        "device+cloud",
+        "edge+cloud",
+        "cloud",
+    }
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,12 @@ from tests.runtime.protocol_helpers import (
 
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.just("ask"), st.integers(0, 2), st.sampled_from([0.05, 0.5, 0.0]), st.sampled_from([(3, 3), (1, 3), (0, 3)])),
+        st.tuples(
+            st.just("ask"),
+            st.integers(0, 2),
+            st.sampled_from([0.05, 0.5, 0.0]),
+            st.sampled_from([(3, 3), (1, 3), (0, 3)]),
+        ),
         st.tuples(st.just("done")),
         st.tuples(st.just("answer"), st.integers(0, 2)),
         st.tuples(st.just("tick")),
@@ -43,7 +48,11 @@ STEPS = st.lists(
 def answered(out: list[Instruction]) -> list[bytes]:
     """The clients that got a response."""
     down = [item for item in out if isinstance(item, Send) and item.target == "down"]
-    return [item.peer for item in down if isinstance(from_frames(item.frames)[0], Outcome | Result | Failure)]
+    return [
+        item.peer
+        for item in down
+        if isinstance(from_frames(item.frames)[0], Outcome | Result | Failure)
+    ]
 
 
 class ServedNode:
@@ -65,7 +74,9 @@ class ServedNode:
         """Let the worker finish its job, if it has one."""
         if self.running is not None:
             run, self.running = self.running, None
-            event = computed(run.request_id, at_s - 0.01, at_s, [LOGITS if run.exit is not None else features()])
+            event = computed(
+                run.request_id, at_s - 0.01, at_s, [LOGITS if run.exit is not None else features()]
+            )
             self.handle(event)
 
 
@@ -90,9 +101,17 @@ def test_every_request_has_one_response(tier: str, steps: list[tuple[object, ...
         elif kind == "done":
             served.done(at_s)
         elif kind == "answer":
-            served.handle(received(Result(request_id=rest[0], exit=1, spans=(Span(),)), [LOGITS], at_s=at_s, source="up"))
+            served.handle(
+                received(
+                    Result(request_id=rest[0], exit=1, spans=(Span(),)),
+                    [LOGITS],
+                    at_s=at_s,
+                    source="up",
+                )
+            )
         else:
             served.handle(tick(at_s))
+
     served.handle(tick(at_s + 1.0))
     served.done(at_s + 1.0)
     assert served.responses == Counter(requests)
@@ -109,7 +128,9 @@ def test_an_expired_job_does_not_end_another_request_of_its_id() -> None:
     device.handle(submit(2, 1.12, decision((3, 3)), deadline_s=5.0))
     out = device.handle(computed(1, 1.0, 1.2, [LOGITS]))
     assert [run.request_id for run in runs(out)] == [2]
-    assert [message.request_id for message in sent(out, "down") if isinstance(message, Outcome)] == [1]
+    assert [
+        message.request_id for message in sent(out, "down") if isinstance(message, Outcome)
+    ] == [1]
     (outcome,) = sent(device.handle(computed(2, 1.2, 1.3, [LOGITS])), "down")
     assert isinstance(outcome, Outcome)
     assert outcome.status == "ok"

@@ -6,11 +6,24 @@ from collections import Counter
 
 import pytest
 
-from drlctl.runtime.core.routes import Leg, Route, Router, Routing, estimate_finish_s, make_router, note_choice, note_request, score
+from drlctl.runtime.core.routes import (
+    Leg,
+    Route,
+    Router,
+    Routing,
+    estimate_finish_s,
+    make_router,
+    note_choice,
+    note_request,
+    score,
+)
 
 
 def test_the_time_of_a_leg_by_hand() -> None:
-    """The server works off its backlog while the payload travels. Work that it only passes on does not wait for it."""
+    """The server works off its backlog while the payload travels.
+
+    Work that it only passes on does not wait for it.
+    """
     leg = Leg(queue_s=0.01, rate_bytes_per_s=1e6, delay_s=0.01, backlog_s=0.05, time_factor=2.0)
     assert estimate_finish_s(leg, 0.0, 10_000, 0.02) == pytest.approx(0.05 + 0.04)
     assert estimate_finish_s(leg, 0.1, 10_000, 0.02) == pytest.approx(0.1 + 0.01 + 0.01 + 0.04)
@@ -20,7 +33,12 @@ def test_the_time_of_a_leg_by_hand() -> None:
 def choices(router: Router, routes: list[Route], number: int = 1) -> list[int]:
     chosen = []
     for _ in range(number):
-        chosen.append(min(range(len(routes)), key=lambda index: score(router, routes[index], index, len(routes))))
+        chosen.append(
+            min(
+                range(len(routes)),
+                key=lambda index: score(router, routes[index], index, len(routes)),
+            )
+        )
         note_choice(router, routes[chosen[-1]])
         routes[chosen[-1]].last_turn = router.turn
     return chosen
@@ -32,23 +50,34 @@ def router_of(routing: Routing) -> Router:
 
 
 def test_round_robin_takes_turns_whatever_it_knows() -> None:
-    assert choices(router_of("round-robin"), [Route(Leg(backlog_s=9.0)), Route(num_own=5), Route()], 7) == [0, 1, 2, 0, 1, 2, 0]
+    assert choices(
+        router_of("round-robin"), [Route(Leg(backlog_s=9.0)), Route(num_own=5), Route()], 7
+    ) == [0, 1, 2, 0, 1, 2, 0]
 
 
 def test_least_outstanding_takes_turns_among_the_emptiest() -> None:
-    assert choices(router_of("least-outstanding"), [Route(num_own=1), Route(), Route()], 4) == [1, 2, 1, 2]
+    assert choices(router_of("least-outstanding"), [Route(num_own=1), Route(), Route()], 4) == [
+        1,
+        2,
+        1,
+        2,
+    ]
 
 
 def test_two_choices_takes_the_better_of_a_random_pair() -> None:
     """Of the six pairs of four routes, the best wins three, the second two, and the worst none."""
     routes = [Route(Leg(backlog_s=backlog_s)) for backlog_s in (0.1, 0.2, 0.3, 0.4)]
     found = Counter(choices(router_of("two-choices"), routes, 3000))
-    assert [found[index] / 3000 for index in range(4)] == pytest.approx([3 / 6, 2 / 6, 1 / 6, 0], abs=0.03)
+    assert [found[index] / 3000 for index in range(4)] == pytest.approx(
+        [3 / 6, 2 / 6, 1 / 6, 0], abs=0.03
+    )
 
 
 def test_c3_by_hand() -> None:
     route = Route(Leg(delay_s=0.02, time_factor=3.0), cores=2, num_own=1, edge_jobs=2.0)
-    assert score(router_of("c3"), route, 0, 1) == pytest.approx(0.04 + (1 + 4 + 2) ** 3 * 0.1 * 3 / 2)
+    assert score(router_of("c3"), route, 0, 1) == pytest.approx(
+        0.04 + (1 + 4 + 2) ** 3 * 0.1 * 3 / 2
+    )
 
 
 def test_a_lone_device_takes_the_fastest_answer() -> None:
@@ -63,7 +92,9 @@ def test_a_lone_device_takes_the_fastest_answer() -> None:
 def test_in_a_crowd_the_price_spreads_requests_by_capacity() -> None:
     """Although the last reports say that the small edge is idle."""
     routes = [Route(Leg(backlog_s=0.3), cores=3, edge_jobs=3.0), Route(edge_jobs=1.0)]
-    assert choices(router_of("price"), routes, 2000).count(0) / 2000 == pytest.approx(0.75, abs=0.04)
+    assert choices(router_of("price"), routes, 2000).count(0) / 2000 == pytest.approx(
+        0.75, abs=0.04
+    )
 
 
 def test_a_device_that_uses_the_cloud_avoids_an_edge_without_one() -> None:

@@ -15,11 +15,34 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Decision, Failure, LinkView, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
+from drlctl.runtime.messages import (
+    Decision,
+    Failure,
+    LinkView,
+    NodeTelemetry,
+    Outcome,
+    Pong,
+    Result,
+    Submit,
+    TenantBacklog,
+    Work,
+)
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from tests.runtime import protocol_helpers as make
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, device_of, features, image, received, runs, sent, server_of, tick
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    device_of,
+    features,
+    image,
+    received,
+    runs,
+    sent,
+    server_of,
+    tick,
+)
 
 BATCHES = BatchingConfig(max_batch=3)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b", max_waiting=1)))
@@ -32,11 +55,17 @@ def open_manifest() -> Manifest:
         name_segment(*segment): SegmentFile(path="x", sha256="", num_bytes=0, any_batch=True)
         for segment in manifest.list_segments(early_exit=True)
     }
-    variant = msgspec.structs.replace(manifest.variants["fp32"], segments=segments, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5))
+    variant = msgspec.structs.replace(
+        manifest.variants["fp32"], segments=segments, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5)
+    )
     return msgspec.structs.replace(manifest, variants={"fp32": variant})
 
 
-def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BATCHES, manifest: Manifest | None = None) -> Machine:
+def make_edge(
+    tenancy: TenancyConfig = ONE_TENANT,
+    batching: BatchingConfig = BATCHES,
+    manifest: Manifest | None = None,
+) -> Machine:
     """An edge node with a cloud upstream."""
     spec = msgspec.structs.replace(
         make.make_spec("edge", max_waiting=8),
@@ -51,9 +80,22 @@ def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BA
     return edge
 
 
-def work(request_id: int, at_s: float = 1.0, *, tenant: str = "", given: Decision | None = None, budget_s: float = 1.0) -> Received:
+def work(
+    request_id: int,
+    at_s: float = 1.0,
+    *,
+    tenant: str = "",
+    given: Decision | None = None,
+    budget_s: float = 1.0,
+) -> Received:
     """A request for all stages, by default."""
-    message = Work(request_id=request_id, decision=given or decision((0, 3)), stage=0, budget_s=budget_s, tenant=tenant)
+    message = Work(
+        request_id=request_id,
+        decision=given or decision((0, 3)),
+        stage=0,
+        budget_s=budget_s,
+        tenant=tenant,
+    )
     return received(message, [image()], at_s=at_s, peer=b"device")
 
 
@@ -65,7 +107,10 @@ def batches(out: list[Instruction]) -> list[list[int]]:
 def together(request_ids: list[int], started_at_s: float, at_s: float) -> ComputedBatch:
     """The worker's result for a batch."""
     rows = tuple(
-        msgspec.structs.replace(computed(request_id, started_at_s, at_s, [LOGITS]), batch=len(request_ids)) for request_id in request_ids
+        msgspec.structs.replace(
+            computed(request_id, started_at_s, at_s, [LOGITS]), batch=len(request_ids)
+        )
+        for request_id in request_ids
     )
     return ComputedBatch(rows=rows, at_s=at_s)
 
@@ -81,10 +126,15 @@ def test_what_waits_for_the_same_segment_runs_together() -> None:
     assert [run.request_id for run in runs(edge.handle(work(1)))] == [1]
     for request_id in (2, 3, 4, 5):
         edge.handle(work(request_id))
+
     assert batches(edge.handle(computed(1, 1.0, 1.1, [LOGITS]))) == [[2, 3, 4]]
     out = edge.handle(together([2, 3, 4], 1.1, 1.2))
     results = [message for message in sent(out, "down") if isinstance(message, Result)]
-    assert [(result.request_id, result.spans[0].batch) for result in results] == [(2, 3), (3, 3), (4, 3)]
+    assert [(result.request_id, result.spans[0].batch) for result in results] == [
+        (2, 3),
+        (3, 3),
+        (4, 3),
+    ]
     assert [result.spans[0].compute_s for result in results] == [pytest.approx(0.1)] * 3
     assert [run.request_id for run in runs(out)] == [5]
     assert (edge.node.counters["batches"], edge.node.counters["batched_requests"]) == (1, 3)
@@ -144,13 +194,24 @@ def test_work_goes_up_with_its_tenant() -> None:
 
 
 def test_tenants_are_refused_and_reported_by_name() -> None:
-    """A full tenant queue and an unknown tenant give different refusals, and reports have each tenant's queue."""
+    """A full tenant queue and an unknown tenant give different refusals, and reports have each
+    tenant's queue.
+    """
     edge = make_edge(TWO, BatchingConfig())
     edge.handle(work(1, tenant="b"))
     edge.handle(work(2, tenant="b"))
-    assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(3, tenant="b")))] == [(3, "overload")]
-    assert [(failure.request_id, failure.status) for failure in failures(edge.handle(work(4, tenant="c")))] == [(4, "bad_input")]
-    assert (edge.node.counters["refused_tenant_full"], edge.node.counters["refused_unknown_tenant"]) == (1, 1)
+    assert [
+        (failure.request_id, failure.status)
+        for failure in failures(edge.handle(work(3, tenant="b")))
+    ] == [(3, "overload")]
+    assert [
+        (failure.request_id, failure.status)
+        for failure in failures(edge.handle(work(4, tenant="c")))
+    ] == [(4, "bad_input")]
+    assert (
+        edge.node.counters["refused_tenant_full"],
+        edge.node.counters["refused_unknown_tenant"],
+    ) == (1, 1)
     lanes = edge.node.collect_telemetry(1.0)[0].tenants
     assert [(lane.tenant, lane.num_waiting) for lane in lanes] == [("a", 0), ("b", 1)]
     assert [lane.backlog_s for lane in lanes] == pytest.approx([0.0, 0.031])
@@ -160,15 +221,29 @@ def test_admission_includes_upstream_time() -> None:
     """Admission control includes the computing time of upstream nodes, as soon as they report it."""
     edge = make_edge(batching=BatchingConfig())
     assert failures(edge.handle(work(1, given=decision((0, 1)), budget_s=0.025))) == []
-    edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", slowdown=1.0),)), at_s=1.0, source="up"))
+    edge.handle(
+        received(
+            Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", slowdown=1.0),)),
+            at_s=1.0,
+            source="up",
+        )
+    )
     edge.handle(computed(1, 1.0, 1.01, [features()]))
-    assert [failure.status for failure in failures(edge.handle(work(2, 1.01, given=decision((0, 1)), budget_s=0.025)))] == ["deadline"]
+    assert [
+        failure.status
+        for failure in failures(edge.handle(work(2, 1.01, given=decision((0, 1)), budget_s=0.025)))
+    ] == ["deadline"]
 
 
-@pytest.mark.parametrize(("cuts", "remainder_s"), [((1, 2), 1.5 * 0.01 + 2 * 0.011 + 0.05), ((0, 3), 1.5 * 0.031 + 0.01), ((3, 3), 0.0)])
+@pytest.mark.parametrize(
+    ("cuts", "remainder_s"),
+    [((1, 2), 1.5 * 0.01 + 2 * 0.011 + 0.05), ((0, 3), 1.5 * 0.031 + 0.01), ((3, 3), 0.0)],
+)
 def test_the_least_time_upstream_by_hand(cuts: tuple[int, int], remainder_s: float) -> None:
     """It consists of link delays in both directions and computing."""
-    device = make.make_device(spec=msgspec.structs.replace(make.make_spec("device"), upstream_slowdowns=(1.0, 2.0)))
+    device = make.make_device(
+        spec=msgspec.structs.replace(make.make_spec("device"), upstream_slowdowns=(1.0, 2.0))
+    )
     nodes = (NodeTelemetry(tier="edge", slowdown=1.5), NodeTelemetry(tier="cloud", slowdown=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     device.node.peers.up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
@@ -180,7 +255,13 @@ def test_telemetry_of_tenants_passes_through() -> None:
     """Reports by tenant are passed downstream."""
     edge = make_edge()
     lanes = (TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)
-    edge.handle(received(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", tenants=lanes),)), at_s=1.0, source="up"))
+    edge.handle(
+        received(
+            Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud", tenants=lanes),)),
+            at_s=1.0,
+            source="up",
+        )
+    )
     assert edge.node.collect_telemetry(1.0)[1].tenants == lanes
 
 
@@ -206,13 +287,23 @@ def make_sharing_device() -> DeviceMachine:
 
 def submit(request_id: int, tenant: str) -> Received:
     """A request with a device-only decision."""
-    message = Submit(request_id=request_id, model="tiny", deadline_s=1.0, decision=decision((3, 3)), tenant=tenant)
+    message = Submit(
+        request_id=request_id,
+        model="tiny",
+        deadline_s=1.0,
+        decision=decision((3, 3)),
+        tenant=tenant,
+    )
     return received(message, [image()], at_s=1.0)
 
 
 def outcome(out: list[Instruction], request_id: int) -> Outcome:
     """The outcome of this request."""
-    (found,) = [message for message in sent(out, "down") if isinstance(message, Outcome) and message.request_id == request_id]
+    (found,) = [
+        message
+        for message in sent(out, "down")
+        if isinstance(message, Outcome) and message.request_id == request_id
+    ]
     return found
 
 
@@ -245,7 +336,13 @@ def test_names_of_tenants_are_bounded() -> None:
     with pytest.raises(ValueError, match="128 characters"):
         Submit(request_id=1, model="m", deadline_s=1.0, tenant="x" * 129)
     with pytest.raises(MalformedMessage, match=r"128.*tenant"):
-        from_frames(to_frames(Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=1.0, tenant="x" * 129)))
+        from_frames(
+            to_frames(
+                Work(
+                    request_id=1, decision=decision((0, 3)), stage=0, budget_s=1.0, tenant="x" * 129
+                )
+            )
+        )
 
 
 def test_runs_of_a_batch_carry_their_own_codec() -> None:
@@ -255,7 +352,17 @@ def test_runs_of_a_batch_carry_their_own_codec() -> None:
     for request_id, codec in ((1, "identity"), (2, "identity"), (3, "fp16")):
         given = msgspec.structs.replace(plain, codec=codec)
         message = Work(request_id=request_id, decision=given, stage=0, budget_s=1.0)
-        edge.handle(Received(source="down", message=message, payload=make.pack([image()], codec), num_bytes=9, at_s=1.0, peer=b"device"))
+        edge.handle(
+            Received(
+                source="down",
+                message=message,
+                payload=make.pack([image()], codec),
+                num_bytes=9,
+                at_s=1.0,
+                peer=b"device",
+            )
+        )
+
     out = edge.handle(computed(1, 1.0, 1.1, [np.zeros((1, 4), np.float32)]))
     (batch,) = [item for item in out if isinstance(item, RunBatch)]
     assert [row.codec for row in batch.rows] == ["identity", "fp16"]

@@ -29,16 +29,27 @@ def test_a_scenario_switches_reuse_with_a_table() -> None:
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        ({"device": {"cache": {"max_byte": 1}}}, ["max_byte", "$.device.cache", "allowed: max_bytes, ttl_s, max_distance"]),
+        (
+            {"device": {"cache": {"max_byte": 1}}},
+            ["max_byte", "$.device.cache", "allowed: max_bytes, ttl_s, max_distance"],
+        ),
         ({"device": {"cache": {"ttl_s": 0.0}}}, ["> 0", "$.device.cache.ttl_s", "got 0.0"]),
         ({"device": {"cache": {"ttl_s": "long"}}}, ["float", "$.device.cache.ttl_s"]),
         ({"device": {"filter": {"measure": "hash"}}}, ["hash", "$.device.filter.measure"]),
-        ({"device": {"filter": {"threshold": -1.0}}}, [">= 0", "$.device.filter.threshold", "got -1.0"]),
+        (
+            {"device": {"filter": {"threshold": -1.0}}},
+            [">= 0", "$.device.filter.threshold", "got -1.0"],
+        ),
         ({"edge": {"filter": {}}}, ["edge.filter", "only the device"]),
-        ({"uplink": {"rate": {"kind": "celular"}}}, ["'celular'", "mean 'cellular'", "allowed: constant, cellular, trace"]),
+        (
+            {"uplink": {"rate": {"kind": "celular"}}},
+            ["'celular'", "mean 'cellular'", "allowed: constant, cellular, trace"],
+        ),
     ],
 )
-def test_a_mistake_is_named_with_its_key_and_what_is_allowed(data: dict[str, object], words: list[str]) -> None:
+def test_a_mistake_is_named_with_its_key_and_what_is_allowed(
+    data: dict[str, object], words: list[str]
+) -> None:
     """The error has the key, the given value and the allowed ones."""
     with pytest.raises(InvalidConfig) as caught:
         decode_config(data, Topology, "test")

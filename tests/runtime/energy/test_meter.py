@@ -21,7 +21,7 @@ ZONES = {
 
 
 class Host:
-    """Stands for the module `time`.  Each zone takes 2 W while the host sleeps."""
+    """Stands for the module `time`. Each zone takes 2 W while the host sleeps."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

@@ -16,7 +16,15 @@ def test_a_busy_processor_draws_at_least_what_an_idle_one_does() -> None:
         ComputePower(busy_watts=1.5)
 
 
-@pytest.mark.parametrize("powers", [{"idle_watts": -1.0}, {"busy_watts": math.inf}, {"busy_watts": math.nan}, {"idle_watts": math.nan}])
+@pytest.mark.parametrize(
+    "powers",
+    [
+        {"idle_watts": -1.0},
+        {"busy_watts": math.inf},
+        {"busy_watts": math.nan},
+        {"idle_watts": math.nan},
+    ],
+)
 def test_a_processor_draws_a_finite_power(powers: dict[str, float]) -> None:
     """Not below 0 either."""
     with pytest.raises(InvalidConfig, match="_watts must be >= 0"):

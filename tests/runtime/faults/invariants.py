@@ -12,7 +12,10 @@ from drlctl.runtime.node.build import Machine
 
 
 def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction]) -> None:
-    """Time advances, and every job, credit, timer and byte belongs to an unfinished request. So nothing is left after the last one."""
+    """Time advances, and every job, credit, timer and byte belongs to an unfinished request.
+
+    So nothing is left after the last one.
+    """
     node = machine.node
     pipeline = node.pipeline
     scheduler = node.scheduler
@@ -25,7 +28,11 @@ def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction])
 
     attempts = {each for request in requests for each in request.attempts if each.state != "ended"}
     running = {each for job in scheduler.running.values() for each in job.attempts.values()}
-    credited = {each for peer in (*node.peers.by_name.values(), *node.peers.active) for each in peer.attempts.values()}
+    credited = {
+        each
+        for peer in (*node.peers.by_name.values(), *node.peers.active)
+        for each in peer.attempts.values()
+    }
     assert {each for each in attempts if each.state == "queued"} == set(scheduler.queued.values())
     assert {each for each in attempts if each.state == "computing"} == running
     assert {each for each in attempts if each.state == "upstream"} <= credited <= attempts
@@ -48,10 +55,18 @@ def _check_device(device: DeviceMachine, at_s: float, out: Sequence[Instruction]
     for queue in dispatcher.queues.values():
         assert queue
         assert queue == sorted(queue, key=lambda each: (each.is_late, each.due_at_s))
+
     for request in device.requests.values():
         assert request.caller.questions <= device.requests.keys()
         assert sum(each.state == "upstream" for each in request.attempts) <= 1
+
     for send in out:
-        if isinstance(send, Send) and isinstance(send.message, Work) and (request := device.requests.get(send.request_id)):
+        if (
+            isinstance(send, Send)
+            and isinstance(send.message, Work)
+            and (request := device.requests.get(send.request_id))
+        ):
             limit = min(request.submit.max_similarity, device.node.limits.max_similarity)
-            assert request.hosted.manifest.get_similarity(send.message.decision) <= limit, "private data has left the device"
+            assert request.hosted.manifest.get_similarity(send.message.decision) <= limit, (
+                "private data has left the device"
+            )

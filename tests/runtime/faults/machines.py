@@ -1,4 +1,6 @@
-"""State machines of every kind for a tiny model, and a worker that carries out their instructions at once."""
+"""State machines of every kind for a tiny model, and a worker that carries out their instructions
+at once.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +44,20 @@ from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.training.common.tasks import Computation, Evaluate, Evaluated, Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalDone, LocalSteps
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_spec, server_of, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    CONTROLLER,
+    device_of,
+    make_spec,
+    server_of,
+    tiny_manifest,
+)
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 EDGES = ("tcp://a:1", "tcp://b:1")
 WEIGHTS = np.zeros(100, np.float32)
-VARIANT = msgspec.structs.replace(tiny_manifest().variants["fp32"], reconstruction_ssim=(1.0, 0.6, 0.3, 0.1))
+VARIANT = msgspec.structs.replace(
+    tiny_manifest().variants["fp32"], reconstruction_ssim=(1.0, 0.6, 0.3, 0.1)
+)
 MEASURED = msgspec.structs.replace(tiny_manifest(), variants={"fp32": VARIANT})
 """The tiny model with measurements of privacy, which leave its version as it is."""
 
@@ -60,7 +70,13 @@ def upstream(address: str = "") -> Connection:
 def cloud(*, reuses: bool = False) -> Machine:
     """A cloud node. `reuses`: with a result cache."""
     cache = CacheConfig() if reuses else None
-    return server_of(make_spec("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(), cache=cache)
+    return server_of(
+        make_spec("cloud", max_waiting=64),
+        HostedModels([tiny_manifest()]),
+        None,
+        Downstream(),
+        cache=cache,
+    )
 
 
 def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
@@ -75,7 +91,11 @@ def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
 
 
 def device(
-    *, reuses: bool = False, listed: tuple[str, ...] | None = None, trusts: Callable[[str], bool] = bool, routing: Routing = "home"
+    *,
+    reuses: bool = False,
+    listed: tuple[str, ...] | None = None,
+    trusts: Callable[[str], bool] = bool,
+    routing: Routing = "home",
 ) -> DeviceMachine:
     """A device with a controller. `reuses`: with a result cache and a frame filter.
 
@@ -118,7 +138,10 @@ class Worker:
         self._inspector = Inspector()
 
     def perform(self, instruction: Instruction, at_s: float) -> Event | None:
-        """The event with the result, if there is one. Raises SystemFailure for a note about an error."""
+        """The event with the result, if there is one.
+
+        Raises SystemFailure for a note about an error.
+        """
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
@@ -127,10 +150,15 @@ class Worker:
             case Run():
                 return self._computed(instruction, at_s)
             case RunBatch(rows=rows):
-                return ComputedBatch(rows=tuple(self._computed(row, at_s) for row in rows), at_s=at_s)
+                return ComputedBatch(
+                    rows=tuple(self._computed(row, at_s) for row in rows), at_s=at_s
+                )
             case Inspect():
                 inspected = self._inspector.inspect(instruction)
-                return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock
+                # Not the host's clock.
+                return msgspec.structs.replace(
+                    inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s
+                )
             case _:
                 return self._trained(instruction, at_s)
 
@@ -139,15 +167,28 @@ class Worker:
         specs = variant.outputs[run.exit] if run.exit is not None else variant.cuts[run.stop]
         tensors = [np.zeros(spec.shape, spec.dtype) for spec in specs]
         payload = pack(tensors, "identity" if run.exit is not None else run.codec)
-        return Computed(request_id=run.request_id, payload=payload, exit=run.exit, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)
+        return Computed(
+            request_id=run.request_id,
+            payload=payload,
+            exit=run.exit,
+            started_at_s=at_s,
+            finished_at_s=at_s,
+            at_s=at_s,
+        )
 
     def _trained(self, task: Instruction, at_s: float) -> Event | None:
         match task:
             case Prepare():
-                result = Prepared(num_examples=10, num_parameters=100, weights=WEIGHTS, initial_loss=1.0)
+                result = Prepared(
+                    num_examples=10, num_parameters=100, weights=WEIGHTS, initial_loss=1.0
+                )
             case LocalSteps(order=order):
-                header = UpdateHeader(client="device", round=order.round, num_examples=10, metrics={"loss": 1.0})
-                result = LocalDone(contribution=Contribution(header=header), payload=pack([WEIGHTS]), compute_s=0.1)
+                header = UpdateHeader(
+                    client="device", round=order.round, num_examples=10, metrics={"loss": 1.0}
+                )
+                result = LocalDone(
+                    contribution=Contribution(header=header), payload=pack([WEIGHTS]), compute_s=0.1
+                )
             case Aggregate():
                 result = Aggregated(weights=WEIGHTS, drift=0.1)
             case Evaluate():

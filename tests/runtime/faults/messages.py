@@ -1,4 +1,7 @@
-"""Random messages of every type, made from the types themselves. Most are valid, many are absurd."""
+"""Random messages of every type, made from the types themselves.
+
+Most are valid, many are absurd.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,51 @@ from tests.runtime.protocol_helpers import decision, features, image, tiny_manif
 
 _type_info = functools.cache(inspect.type_info)
 TYPES: tuple[type[Any], ...] = typing.get_args(Message)
-WHOLE = [0, 1, 2, 3, 7, 255, 10_000, 2**31 - 1, 2**50 - 1, 2**50, 2**53, 2**63 - 1, 2**64 - 1, -1, -(2**31), -(2**63)]
+WHOLE = [
+    0,
+    1,
+    2,
+    3,
+    7,
+    255,
+    10_000,
+    2**31 - 1,
+    2**50 - 1,
+    2**50,
+    2**53,
+    2**63 - 1,
+    2**64 - 1,
+    -1,
+    -(2**31),
+    -(2**63),
+]
 REAL = [0.0, 1e-320, 1e-9, 0.001, 0.5, 1.0, 60.0, 1e9, 1e18, 1.7e308, -1.0, math.inf, math.nan]
-TEXTS = ["", "a", "device", "edge", "x" * 128, "/tmp/x", "\0", "é" * 100, "tcp://127.0.0.1:1", "tcp://", "nonsense"]
+TEXTS = [
+    "",
+    "a",
+    "device",
+    "edge",
+    "x" * 128,
+    "/tmp/x",
+    "\0",
+    "é" * 100,
+    "tcp://127.0.0.1:1",
+    "tcp://",
+    "nonsense",
+]
 NAMES = ("device", "edge", "cloud", "a")
 
 
 def _job(rng: random.Random) -> FitJob:
-    architecture = rng.choice(["federated", "hierarchical", "split", "gossip", "local", "centralised"])
-    return FitJob(name="j", architecture=architecture, cut=int(architecture == "split"), secure_aggregation=rng.random() < 0.1)
+    architecture = rng.choice(
+        ["federated", "hierarchical", "split", "gossip", "local", "centralised"]
+    )
+    return FitJob(
+        name="j",
+        architecture=architecture,
+        cut=int(architecture == "split"),
+        secure_aggregation=rng.random() < 0.1,
+    )
 
 
 LIKELY: dict[str, Callable[[random.Random], object]] = {
@@ -37,7 +76,9 @@ LIKELY: dict[str, Callable[[random.Random], object]] = {
     "model": lambda rng: "tiny",
     "variant": lambda rng: "fp32",
     "codec": lambda rng: rng.choice(["identity", "fp16", "topk5+zstd"]),
-    "decision": lambda rng: decision((rng.randrange(2), rng.randrange(1, 4)), exit=rng.randrange(2)),
+    "decision": lambda rng: decision(
+        (rng.randrange(2), rng.randrange(1, 4)), exit=rng.randrange(2)
+    ),
     "job": lambda rng: "j",
     "round": lambda rng: rng.randrange(4),
     "clients": lambda rng: tuple(rng.sample(NAMES, rng.choice([0, 2, 4]))),
@@ -53,7 +94,12 @@ def random_message(kind: type[Any], rng: random.Random) -> tuple[Message, list[n
         message = _value(_type_info(kind), "", rng)
     except (ValueError, DrlctlError):
         return None
-    tensors = [image()] if isinstance(message, Submit | Work) else [np.zeros(rng.choice([1, 100]), np.float32)] * rng.randrange(2)
+
+    tensors = (
+        [image()]
+        if isinstance(message, Submit | Work)
+        else [np.zeros(rng.choice([1, 100]), np.float32)] * rng.randrange(2)
+    )
     if isinstance(message, Work) and message.stage:
         tensors = [features()]
     return message, tensors
@@ -63,8 +109,13 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
     if name in LIKELY and rng.random() < 0.9:
         likely = LIKELY[name](rng)
         if name != "job" or isinstance(kind, inspect.StrType):
-            return likely if name != "client" or isinstance(kind, inspect.IntType) else rng.choice(NAMES)
+            return (
+                likely
+                if name != "client" or isinstance(kind, inspect.IntType)
+                else rng.choice(NAMES)
+            )
         return _job(rng)
+
     match kind:
         case inspect.StructType(cls=cls):
             return _struct(cls, kind, rng)

@@ -1,8 +1,10 @@
-"""A device, two edges, a cloud and a client in virtual time, over a network that loses, delays and reorders their messages.
+"""A device, two edges, a cloud and a client in virtual time, over a network that loses, delays and
+reorders their messages.
 
-The nodes are the real state machines. Processes can be killed, frozen and started again, and links can be cut. Everything follows from one
-seed. Connections are like those of libzmq: each start of a node gives it another id, a message to a dead process is refused at once,
-and a message on a cut link is lost.
+The nodes are the real state machines. Processes can be killed, frozen and started again, and links
+can be cut. Everything follows from one seed. Connections are like those of libzmq: each start of a
+node gives it another id, a message to a dead process is refused at once, and a message on a cut
+link is lost.
 """
 
 from __future__ import annotations
@@ -48,7 +50,11 @@ MAKERS: dict[str, Callable[[], Machine]] = {
     CLOUD: machines.cloud,
 }
 UPSTREAM = {DEVICE: EDGE, EDGE: CLOUD, OTHER: CLOUD}
-DECISIONS = [decision(cuts, exit) for cuts in ((0, 0), (0, 2), (0, 3), (1, 2), (1, 3), (2, 2), (3, 3)) for exit in (1,)]
+DECISIONS = [
+    decision(cuts, exit)
+    for cuts in ((0, 0), (0, 2), (0, 3), (1, 2), (1, 3), (2, 2), (3, 3))
+    for exit in (1,)
+]
 
 
 class Process(VirtualNode):
@@ -59,7 +65,10 @@ class Process(VirtualNode):
         super().__init__(network.clock, machine)
         self.name, self.peer = name, f"{name} {number}".encode()
         self.alive, self.frozen = True, False
-        self._network, self._worker = network, Worker(machine.node.spec.tier, network.rng, next(iter(machine.node.models)))
+        self._network, self._worker = (
+            network,
+            Worker(machine.node.spec.tier, network.rng, next(iter(machine.node.models))),
+        )
         self._missed: list[Event] = []
         self._running: dict[int, Computed] = {}
         """Worker -> the event with which its job will end."""
@@ -93,10 +102,21 @@ class Process(VirtualNode):
             self.edges = [address.decode() for address in instruction.addresses]
         elif isinstance(instruction, Run):
             assert instruction.worker not in self._running, "the worker is busy"
-            done = self._worker.perform(instruction, now_s + self._network.time_run(self.name, instruction))
-            self._compute(msgspec.structs.replace(done, started_at_s=now_s, worker=instruction.worker))
+            done = self._worker.perform(
+                instruction, now_s + self._network.time_run(self.name, instruction)
+            )
+            self._compute(
+                msgspec.structs.replace(done, started_at_s=now_s, worker=instruction.worker)
+            )
         elif isinstance(instruction, CancelRun) and instruction.worker in self._running:
-            self._compute(msgspec.structs.replace(self._running[instruction.worker], error="cancelled", finished_at_s=now_s, at_s=now_s))
+            self._compute(
+                msgspec.structs.replace(
+                    self._running[instruction.worker],
+                    error="cancelled",
+                    finished_at_s=now_s,
+                    at_s=now_s,
+                )
+            )
         elif (done := self._worker.perform(instruction, now_s + 0.001)) is not None:
             self._clock.at(done.at_s, self.handle, done)
 
@@ -180,20 +200,33 @@ class Network:
 
     # ------------------------------------------------------------ messages
 
-    def submit(self, request_id: int, given: Decision | None, deadline_s: float, tensor: np.ndarray | None = None, **fields: Any) -> None:
+    def submit(
+        self,
+        request_id: int,
+        given: Decision | None,
+        deadline_s: float,
+        tensor: np.ndarray | None = None,
+        **fields: Any,
+    ) -> None:
         """Send a request from the client to the device, over a reliable link."""
-        message = Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields)
+        message = Submit(
+            request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields
+        )
         device = self.processes[DEVICE]
         device.machine.node.clients.find(CLIENT, 0).decides |= self.client_decides
         self.sent[request_id] = self.clock.now_s, message, device
-        self._deliver(device, "down", CLIENT, to_frames(message, [image() if tensor is None else tensor]))
+        self._deliver(
+            device, "down", CLIENT, to_frames(message, [image() if tensor is None else tensor])
+        )
 
     def tell(self, message: Message) -> None:
         """Send another message from the client to the device."""
         self._deliver(self.processes[DEVICE], "down", CLIENT, to_frames(message))
 
     def send(self, sender: Process, send: Send) -> None:
-        """Deliver a message of a node later, or refuse it at once like a socket without a connection."""
+        """Deliver a message of a node later, or refuse it at once like a socket without a
+        connection.
+        """
         if send.target == "controller":
             return
         if send.peer == CLIENT:
@@ -203,17 +236,31 @@ class Network:
             if isinstance(outcome, Outcome) and sender.alive:
                 self.outcomes[outcome.request_id].append((self.clock.now_s, outcome))
             return
+
         target, source, peer = self._route(sender, send)
         if target is None or not target.alive:
             self._refuse(sender, send)
-        elif frozenset({sender.name, target.name}) not in self.cut and self.rng.random() >= self.loss:
-            self.clock.at(self.clock.now_s + self.time_message(send), self._deliver, target, source, peer, send.frames)
+        elif (
+            frozenset({sender.name, target.name}) not in self.cut and self.rng.random() >= self.loss
+        ):
+            self.clock.at(
+                self.clock.now_s + self.time_message(send),
+                self._deliver,
+                target,
+                source,
+                peer,
+                send.frames,
+            )
 
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
         """The receiver, and the sender as the receiver sees it."""
         if send.target == "up":
             return self.processes[UPSTREAM[sender.name]], "down", sender.peer
-        return next((one for one in self.processes.values() if one.peer == send.peer), None), "up", b""
+        return (
+            next((one for one in self.processes.values() if one.peer == send.peer), None),
+            "up",
+            b"",
+        )
 
     def _deliver(self, target: Process, source: Source, peer: bytes, frames: list[Frame]) -> None:
         message, payload = unseal([bytes(frame) for frame in frames])
@@ -226,7 +273,16 @@ class Network:
 
     def _decide(self, sender: Process, observation: Observation) -> None:
         if self.deciding_s is not None:
-            response = Decided(request_id=observation.request_id, decision=self.rng.choice(DECISIONS))
+            response = Decided(
+                request_id=observation.request_id, decision=self.rng.choice(DECISIONS)
+            )
             if self.rng.random() < 0.1:
                 response = Decided(request_id=observation.request_id, decision=decision((0, 99)))
-            self.clock.at(self.clock.now_s + self.deciding_s, self._deliver, sender, "down", CLIENT, to_frames(response))
+            self.clock.at(
+                self.clock.now_s + self.deciding_s,
+                self._deliver,
+                sender,
+                "down",
+                CLIENT,
+                to_frames(response),
+            )

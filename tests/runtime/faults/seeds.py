@@ -15,4 +15,7 @@ def seeds(number: int) -> range:
 
 def seed_cases(number: int, num_short: int) -> list[object]:
     """`seeds(number)` as the cases of a test. All but the first `num_short` are long."""
-    return [pytest.param(seed, marks=() if seed < num_short else pytest.mark.long) for seed in seeds(number)]
+    return [
+        pytest.param(seed, marks=() if seed < num_short else pytest.mark.long)
+        for seed in seeds(number)
+    ]

@@ -1,4 +1,6 @@
-"""Fuzz test: no message makes a state machine raise, hang or wait for an impossible time, whatever arrived before."""
+"""Fuzz test: no message makes a state machine raise, hang or wait for an impossible time, whatever
+arrived before.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,10 @@ class Host:
         """Handle an event, and some of the instructions that wait."""
         self._handle(event)
         for _ in range(self._rng.randrange(4)):
-            if self._waiting and (done := self._worker.perform(self._waiting.popleft(), event.at_s)) is not None:
+            if (
+                self._waiting
+                and (done := self._worker.perform(self._waiting.popleft(), event.at_s)) is not None
+            ):
                 self._handle(done)
         if self.machine.next_tick_at_s <= event.at_s:
             self._handle(Tick(at_s=event.at_s))
@@ -59,7 +64,9 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
 
     def fail(node: NodeMachine, event: Event, exc: Exception) -> list[Instruction]:
         cause = event.message if isinstance(event, Received) else event
-        raise AssertionError(f"{node.spec.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:]))
+        raise AssertionError(
+            f"{node.spec.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:])
+        )
 
     monkeypatch.setattr(NodeMachine, "on_fault", fail)
     rng = random.Random(seed)
@@ -77,9 +84,20 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             except (MalformedMessage, OverflowError):
                 continue
             source, peer = rng.choice(SENDERS)
-            if EDGES[0].encode() in machine.node.peers.by_name and (source == "up" or isinstance(message, Offer)):
+            if EDGES[0].encode() in machine.node.peers.by_name and (
+                source == "up" or isinstance(message, Offer)
+            ):
                 source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))
-            host.take(Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=at_s, peer=peer))
+            host.take(
+                Received(
+                    source=source,
+                    message=message,
+                    payload=payload,
+                    num_bytes=count_frame_bytes(frames),
+                    at_s=at_s,
+                    peer=peer,
+                )
+            )
         assert not machine.node.counters["faults"], "the flow of a request has raised"
     assert len(reached) > len(TYPES) * 0.9

@@ -12,7 +12,15 @@ from drlctl.runtime.core.events import Announced, ConnectionChanged, Send, Sourc
 from drlctl.runtime.core.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.core.peers.heartbeat import compute_patience_s
 from drlctl.runtime.core.routes import ROUTINGS, Routing
-from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer, Result, Rollout, StartEpisode
+from drlctl.runtime.messages import (
+    DevicesQuery,
+    EpisodeStarted,
+    Failure,
+    Offer,
+    Result,
+    Rollout,
+    StartEpisode,
+)
 from drlctl.runtime.node.build import Machine
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
@@ -27,7 +35,13 @@ AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
 class Edges(Network):
     """A network whose device can reach both edges, the first at two addresses."""
 
-    def __init__(self, seed: int, listed: tuple[str, ...] = (A, B), trusted: tuple[str, ...] = (), routing: Routing = "home") -> None:
+    def __init__(
+        self,
+        seed: int,
+        listed: tuple[str, ...] = (A, B),
+        trusted: tuple[str, ...] = (),
+        routing: Routing = "home",
+    ) -> None:
         self._routing = routing
         self._listed, self.trusted = listed, set(trusted)
         self.contacted: set[str] = set()
@@ -41,47 +55,82 @@ class Edges(Network):
 
     def make(self, name: str) -> Machine:
         if name == DEVICE:
-            return machines.device(listed=self._listed, trusts=self.trusted.__contains__, routing=self._routing)
-        return machines.edge(instance=f"{name} {self.rng.random()}") if name in AT.values() else super().make(name)
+            return machines.device(
+                listed=self._listed, trusts=self.trusted.__contains__, routing=self._routing
+            )
+        return (
+            machines.edge(instance=f"{name} {self.rng.random()}")
+            if name in AT.values()
+            else super().make(name)
+        )
 
     def _connect(self) -> None:
         """Open and close the device's connections, as its sockets do."""
         device = self.processes[DEVICE]
-        now = {(address, device, self.processes[AT[address]]) for address in device.edges or self._listed if address in AT}
+        now = {
+            (address, device, self.processes[AT[address]])
+            for address in device.edges or self._listed
+            if address in AT
+        }
         now = {one for one in now if one[2].alive}
         for change, connections in (("closed", self._open - now), ("opened", now - self._open)):
             for address, process, _ in sorted(connections, key=lambda one: one[0]):
-                process.handle(ConnectionChanged(source="up", peer=address.encode(), change=change, at_s=self.clock.now_s))
+                process.handle(
+                    ConnectionChanged(
+                        source="up", peer=address.encode(), change=change, at_s=self.clock.now_s
+                    )
+                )
+
         self._open = now
         self.clock.at(self.clock.now_s + 0.01, self._connect)
 
     def send(self, sender: Process, send: Send) -> None:
         self.num_offers += isinstance(send.message, Offer)
         if sender.name in self.offered and isinstance(offer := send.message, Offer):
-            send = msgspec.structs.replace(send, message=msgspec.structs.replace(offer, models=self.offered[sender.name]))
+            send = msgspec.structs.replace(
+                send, message=msgspec.structs.replace(offer, models=self.offered[sender.name])
+            )
         super().send(sender, send)
 
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
         if sender.name == DEVICE:
             self.contacted.add(send.peer.decode())
-            return self.processes.get(AT.get(send.peer.decode(), "")), "down", sender.peer + b"|" + send.peer
+            return (
+                self.processes.get(AT.get(send.peer.decode(), "")),
+                "down",
+                sender.peer + b"|" + send.peer,
+            )
+
         peer, _, address = send.peer.partition(b"|")
-        return (self.processes[DEVICE], "up", address) if peer == self.processes[DEVICE].peer else super()._route(sender, send)
+        return (
+            (self.processes[DEVICE], "up", address)
+            if peer == self.processes[DEVICE].peer
+            else super()._route(sender, send)
+        )
 
     def wait(self, duration_s: float = 2.5) -> dict[str, str]:
         """Let time pass. Returns the states of the device's edges."""
         self.clock.run(self.clock.now_s + duration_s)
-        return {edge.address: edge.state for edge in self.processes[DEVICE].machine.status(0, self.clock.now_s).edges}
+        return {
+            edge.address: edge.state
+            for edge in self.processes[DEVICE].machine.status(0, self.clock.now_s).edges
+        }
 
     def load(self, *, is_pinned: bool = True) -> None:
         """Plan 40 requests in 1.5 s. Pinned ones must use an edge, and are never tried again."""
         for request_id in range(40):
             self.clock.at(
-                self.clock.now_s + self.rng.uniform(0, 1.5), self.submit, request_id, decision((0, 3)) if is_pinned else None, 2.0
+                self.clock.now_s + self.rng.uniform(0, 1.5),
+                self.submit,
+                request_id,
+                decision((0, 3)) if is_pinned else None,
+                2.0,
             )
 
     def statuses(self) -> Counter[str]:
-        return Counter(outcome.status for responses in self.outcomes.values() for _, outcome in responses)
+        return Counter(
+            outcome.status for responses in self.outcomes.values() for _, outcome in responses
+        )
 
     def results(self, name: str) -> int:
         return self.processes[name].machine.node.counters["results"]
@@ -97,7 +146,10 @@ class Edges(Network):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["move", "stop", "kill", "cut"])
 def test_no_request_fails_when_the_edge_goes(how: str) -> None:
-    """After a move or a stop, the old edge answers what it has. Its second address does not count as another edge."""
+    """After a move or a stop, the old edge answers what it has.
+
+    Its second address does not count as another edge.
+    """
     for seed in seeds(4):
         network = Edges(seed, (A,), (B,)) if how == "move" else Edges(seed, (A, ALSO_A, B))
         network.load(is_pinned=how in ("move", "stop"))
@@ -109,6 +161,7 @@ def test_no_request_fails_when_the_edge_goes(how: str) -> None:
                 network.cut.add(frozenset({DEVICE, EDGE}))
             case _:
                 getattr(network, how)(EDGE)
+
         assert network.wait()[B] == "in use"
         assert network.statuses() == {"ok": 40}, f"seed {seed}"
         assert network.results(EDGE) > 0 < network.results(OTHER)
@@ -124,7 +177,12 @@ def test_an_only_edge_is_rarely_asked_but_counts_the_device_and_loses_its_trust_
     network.wait(2.5)
     assert network.num_offers == num_offers
     edge = copy.deepcopy(network.processes[EDGE].machine)
-    assert sent(edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down")[-1].num_devices == 1
+    assert (
+        sent(edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down")[
+            -1
+        ].num_devices
+        == 1
+    )
     network.trusted.clear()
     assert network.wait(0.3) == {A: UNTRUSTED}
 
@@ -136,7 +194,9 @@ def test_an_idle_device_counts_in_a_move_and_follows_it_at_once() -> None:
 
     def num_staying(name: str) -> int:
         edge = copy.deepcopy(network.processes[name].machine)
-        return sent(edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down")[-1].num_devices
+        return sent(
+            edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down"
+        )[-1].num_devices
 
     network.wait(40)
     assert num_staying(EDGE) == 1
@@ -147,16 +207,28 @@ def test_an_idle_device_counts_in_a_move_and_follows_it_at_once() -> None:
 
 @pytest.mark.slow
 def test_the_first_request_after_a_pause_waits_for_only_one_silent_edge() -> None:
-    """The offer of the second edge is as old as the pause.  The deadline has time to notice one loss, not two."""
+    """The offer of the second edge is as old as the pause.
+
+    The deadline has time to notice one loss, not two.
+    """
     network = Edges(0)
     network.wait(40)
     network.cut |= {frozenset({DEVICE, EDGE}), frozenset({DEVICE, OTHER})}
     network.deciding_s = None
     device = network.processes[DEVICE].machine
-    device.decider.fallback = FixedFallback(lambda seen: decision((0, 3) if seen.nodes[1].reachable else (3, 3)))
-    network.submit(1, None, 1.9 * compute_patience_s(device.node.peers.up.heartbeat, device.node.peers.up.estimate))
+    device.decider.fallback = FixedFallback(
+        lambda seen: decision((0, 3) if seen.nodes[1].reachable else (3, 3))
+    )
+    network.submit(
+        1,
+        None,
+        1.9 * compute_patience_s(device.node.peers.up.heartbeat, device.node.peers.up.estimate),
+    )
     network.wait(5)
-    assert (network.statuses(), device.node.counters["decided_again"] + device.node.counters["overdue"]) == ({"ok": 1}, 1)
+    assert (
+        network.statuses(),
+        device.node.counters["decided_again"] + device.node.counters["overdue"],
+    ) == ({"ok": 1}, 1)
 
 
 def test_requests_of_a_former_edge_that_dies_are_decided_again() -> None:
@@ -176,7 +248,10 @@ def test_requests_of_a_former_edge_that_dies_are_decided_again() -> None:
 
 
 def test_an_untrusted_edge_gets_no_message() -> None:
-    """Not if it is announced, named as the successor, or the last one left. Trust may come and go while the device runs."""
+    """Not if it is announced, named as the successor, or the last one left.
+
+    Trust may come and go while the device runs.
+    """
     network = Edges(0, (A,))
     network.announce(B)
     network.redirect(EDGE, B)
@@ -205,7 +280,10 @@ def test_announcements_do_not_take_edges_away() -> None:
     assert before.items() <= after.items()
 
 
-@pytest.mark.parametrize(("models", "state"), [({}, "does not have tiny"), ({"tiny": "old"}, "has another version of tiny")])
+@pytest.mark.parametrize(
+    ("models", "state"),
+    [({}, "does not have tiny"), ({"tiny": "old"}, "has another version of tiny")],
+)
 def test_an_edge_needs_the_models_of_the_device(models: dict[str, str], state: str) -> None:
     network = Edges(0, (), (A,))
     network.offered[EDGE] = models
@@ -216,7 +294,10 @@ def test_an_edge_needs_the_models_of_the_device(models: dict[str, str], state: s
 
 
 def test_a_device_does_not_go_back_and_forth() -> None:
-    """Neither when its first edge returns, nor when two edges name each other. A moved edge is better than none."""
+    """Neither when its first edge returns, nor when two edges name each other.
+
+    A moved edge is better than none.
+    """
     network = Edges(0)
     network.kill(EDGE)
     network.wait()
@@ -235,14 +316,21 @@ def test_a_device_does_not_go_back_and_forth() -> None:
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):
-        network = Edges(seed, (A, ALSO_A, B), routing=ROUTINGS[seed % len(ROUTINGS)] if seed % 4 else "home")
+        network = Edges(
+            seed, (A, ALSO_A, B), routing=ROUTINGS[seed % len(ROUTINGS)] if seed % 4 else "home"
+        )
         clock, rng = network.clock, network.rng
         network.load(is_pinned=rng.random() < 0.5)
         clock.at(clock.now_s + rng.random(), network.redirect, EDGE, B)
         for _ in range(5):
             clock.at(clock.now_s + rng.random(), break_something, network)
+
         assert "in use" in network.wait(3.6).values(), f"seed {seed}"
-        assert all(len(network.outcomes[number]) == 1 for number, (_, _, device) in network.sent.items() if device.alive), f"seed {seed}"
+        assert all(
+            len(network.outcomes[number]) == 1
+            for number, (_, _, device) in network.sent.items()
+            if device.alive
+        ), f"seed {seed}"
 
 
 @pytest.mark.slow
@@ -259,8 +347,11 @@ def test_no_request_fails_when_one_of_two_routes_goes(how: str, gone: str) -> No
             network.cut.add(frozenset({DEVICE, gone}))
         else:
             getattr(network, how)(gone)
+
         states = network.wait(4)
-        assert [AT[address] for address, state in states.items() if state == "in use"] == [OTHER if gone == EDGE else EDGE]
+        assert [AT[address] for address, state in states.items() if state == "in use"] == [
+            OTHER if gone == EDGE else EDGE
+        ]
         assert network.statuses() == {"ok": 40}, f"seed {seed}"
         assert network.results(EDGE) > 0 < network.results(OTHER)
         assert network.processes[gone].alive == (how == "cut")
@@ -288,9 +379,12 @@ def test_a_decision_may_name_its_route() -> None:
     network.wait(1)
     for request_id, name in enumerate([B] * 4 + ["nowhere"]):
         network.submit(request_id, msgspec.structs.replace(decision((0, 3)), route=name), 2.0)
+
     network.wait()
     ended = [network.outcomes[request_id][0][1] for request_id in range(5)]
-    assert [(outcome.status, outcome.route) for outcome in ended] == [("ok", B)] * 4 + [("peer_lost", "")]
+    assert [(outcome.status, outcome.route) for outcome in ended] == [("ok", B)] * 4 + [
+        ("peer_lost", "")
+    ]
     assert "no route 'nowhere'" in ended[4].message
     assert (network.results(EDGE), network.results(OTHER)) == (0, 4)
 
@@ -301,7 +395,9 @@ def test_an_episode_starts_although_the_home_edge_has_just_gone() -> None:
     network.cut.add(frozenset({DEVICE, EDGE}))
     responses = []
     send = network.send
-    network.send = lambda sender, one: responses.append(one.message) if one.peer == b"evaluation" else send(sender, one)
+    network.send = lambda sender, one: (
+        responses.append(one.message) if one.peer == b"evaluation" else send(sender, one)
+    )
     network.processes[DEVICE].receive("down", b"evaluation", StartEpisode(seed=7, starts_in_s=0.1))
     network.wait(4)
     assert responses == [EpisodeStarted(seed=7)]
@@ -312,7 +408,13 @@ def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> Non
     class OneFails(Edges):
         def send(self, sender: Process, send: Send) -> None:
             if sender.name == EDGE and isinstance(result := send.message, Result):
-                failure = Failure(request_id=result.request_id, client=result.client, attempt=result.attempt, status=status, message="")
+                failure = Failure(
+                    request_id=result.request_id,
+                    client=result.client,
+                    attempt=result.attempt,
+                    status=status,
+                    message="",
+                )
                 send = Send(target=send.target, peer=send.peer, message=failure)
             super().send(sender, send)
 
@@ -320,10 +422,15 @@ def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> Non
     network.client_decides = False
     device = network.processes[DEVICE].machine
     device.decider.fallback = FixedFallback(lambda _: decision((0, 3)))
-    device.node.scheduler.capacities.find_first().slowdown.assume(10.0)  # else the device itself is the fastest backup
+    # Else the device itself is the fastest backup.
+    device.node.scheduler.capacities.find_first().slowdown.assume(10.0)
     for request_id in range(30):
         network.submit(request_id, None, 2.0)
         network.wait(0.5)
     assert network.statuses() == {"ok": 30}
     outcomes = [outcome for responses in network.outcomes.values() for _, outcome in responses]
-    assert {one.decision.cuts for one in outcomes if one.first_decision and one.first_decision.cuts[1] == 3} == {(0, 3)}
+    assert {
+        one.decision.cuts
+        for one in outcomes
+        if one.first_decision and one.first_decision.cuts[1] == 3
+    } == {(0, 3)}

@@ -1,4 +1,6 @@
-"""Simulation test: a node with far too many requests answers nearly as many in time as it can compute."""
+"""Simulation test: a node with far too many requests answers nearly as many in time as it can
+compute.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ def goodput_per_s(seed: int, given: Decision, rate_per_s: float) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("given", [decision((3, 3), 1), decision((0, 3), 1)], ids=["device", "edge"])
+@pytest.mark.parametrize(
+    "given", [decision((3, 3), 1), decision((0, 3), 1)], ids=["device", "edge"]
+)
 @pytest.mark.parametrize("load", [3.0, 5.0])
 def test_goodput_under_overload(given: Decision, load: float) -> None:
     """At least 80 % of what can be computed."""

@@ -22,7 +22,13 @@ def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.Monk
 
 def test_an_environment_without_pip_is_one_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
-    assert extras.make_install_command("report")[:5] == ["uv", "pip", "install", "--python", sys.executable]
+    assert extras.make_install_command("report")[:5] == [
+        "uv",
+        "pip",
+        "install",
+        "--python",
+        sys.executable,
+    ]
 
 
 def test_an_extra_includes_those_that_it_builds_on() -> None:

@@ -13,12 +13,18 @@ from drlctl.runtime.host.keep_awake import keep_host_awake, should_keep_awake
 from tests.drlctl.processes import until
 from tests.runtime.host.test_limits import make_system
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the lowest scheduling class")
+linux = pytest.mark.skipif(
+    sys.platform != "linux", reason="only Linux has the lowest scheduling class"
+)
 
 
 def spinners() -> list[psutil.Process]:
     """Child processes that keep a processor busy."""
-    return [child for child in psutil.Process().children() if any(part.endswith("spin.py") for part in child.cmdline())]
+    return [
+        child
+        for child in psutil.Process().children()
+        if any(part.endswith("spin.py") for part in child.cmdline())
+    ]
 
 
 @pytest.mark.slow
@@ -32,7 +38,9 @@ def test_one_process_of_the_lowest_class_for_each_processor() -> None:
             until(lambda: len(spinners()) == len(processors))  # a new process has no name yet
             found = spinners()
             assert awake
-            assert sorted(processor for child in found for processor in settled(child)) == processors
+            assert (
+                sorted(processor for child in found for processor in settled(child)) == processors
+            )
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
@@ -56,9 +64,15 @@ def test_it_can_be_turned_off() -> None:
 
 @pytest.mark.parametrize(
     ("flags", "quota", "expected"),
-    [("fpu hypervisor", "max 100000", True), ("fpu hypervisor", "200000 100000", False), ("fpu", "max 100000", False)],
+    [
+        ("fpu hypervisor", "max 100000", True),
+        ("fpu hypervisor", "200000 100000", False),
+        ("fpu", "max 100000", False),
+    ],
 )
-def test_only_virtual_machines_without_a_quota_are_kept_busy(tmp_path: Path, flags: str, quota: str, expected: bool) -> None:
+def test_only_virtual_machines_without_a_quota_are_kept_busy(
+    tmp_path: Path, flags: str, quota: str, expected: bool
+) -> None:
     """Processors are kept busy only on virtual machines without a processor quota."""
     system = make_system(tmp_path, "0::/", {"cpu.max": quota})
     assert not should_keep_awake(system)

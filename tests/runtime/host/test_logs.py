@@ -22,13 +22,21 @@ def test_details_are_members_of_a_json_object() -> None:
     """So that programs can filter by them."""
     parsed = json.loads(line(JsonLines(), node="edge\n", after_s=0.32))
     assert parsed.pop("at").endswith("Z")
-    assert parsed == {"level": "warning", "logger": "drlctl.state", "text": "a node is lost", "node": "edge\n", "after_s": 0.32}
+    assert parsed == {
+        "level": "warning",
+        "logger": "drlctl.state",
+        "text": "a node is lost",
+        "node": "edge\n",
+        "after_s": 0.32,
+    }
 
 
 def test_a_value_cannot_look_like_another_line() -> None:
     """Values may come from other hosts."""
     text = line(TextLines(), node="edge", reason="x\n2026 ERROR forged")
-    assert text.endswith(r"WARNING drlctl.state: a node is lost node=edge reason='x\n2026 ERROR forged'")
+    assert text.endswith(
+        r"WARNING drlctl.state: a node is lost node=edge reason='x\n2026 ERROR forged'"
+    )
     assert "\n" not in text
 
 
@@ -38,7 +46,10 @@ def test_a_message_and_its_traceback_cannot_look_like_another_line() -> None:
     try:
         raise ValueError(hostile)
     except ValueError:
-        record = logging.LogRecord("drlctl", logging.WARNING, "", 0, "refused %s", (hostile,), sys.exc_info())
+        record = logging.LogRecord(
+            "drlctl", logging.WARNING, "", 0, "refused %s", (hostile,), sys.exc_info()
+        )
+
     first, *others = TextLines().format(record).splitlines()
     assert first.endswith(r"refused x\u001b[2J\u009b\n2026 ERROR forged")
     assert all(other.startswith("  ") and other.isprintable() for other in others)
@@ -47,10 +58,20 @@ def test_a_message_and_its_traceback_cannot_look_like_another_line() -> None:
 
 
 @pytest.mark.parametrize("name", ["uvicorn.error", STATE.name])
-def test_a_flood_of_one_kind_ends_for_a_minute_and_hides_no_other(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_flood_of_one_kind_ends_for_a_minute_and_hides_no_other(
+    name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     def warn(text: str, lineno: int, at_s: float) -> None:
         logging.root.handle(
-            logging.makeLogRecord({"name": name, "levelno": logging.WARNING, "msg": text, "lineno": lineno, "created": at_s})
+            logging.makeLogRecord(
+                {
+                    "name": name,
+                    "levelno": logging.WARNING,
+                    "msg": text,
+                    "lineno": lineno,
+                    "created": at_s,
+                }
+            )
         )
 
     with pytest.MonkeyPatch.context() as patch:

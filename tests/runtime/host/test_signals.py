@@ -39,7 +39,9 @@ def closing(keys: Path, first: str, further: str = "pass") -> tuple[int, str, st
     return done.returncode, done.stdout, done.stderr
 
 
-@pytest.mark.parametrize(("number", "raised"), [(signal.SIGTERM, Terminated), (signal.SIGINT, KeyboardInterrupt)])
+@pytest.mark.parametrize(
+    ("number", "raised"), [(signal.SIGTERM, Terminated), (signal.SIGINT, KeyboardInterrupt)]
+)
 def test_the_first_signal_unwinds_the_stack(number: int, raised: type[BaseException]) -> None:
     before = signal.getsignal(number)
     with pytest.raises(raised), raise_on_signal():
@@ -54,6 +56,14 @@ def test_a_second_signal_does_not_interrupt_the_closing(tmp_path: Path, first: s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("limit_s", "further"), [(0.01, "threading.Event().wait()"), (600.0, "raise_signal(SIGINT)")])
-def test_further_signals_end_a_process_that_does_not_finish_closing(tmp_path: Path, limit_s: float, further: str) -> None:
-    assert closing(tmp_path, f"signals.CLOSING_S = {limit_s}; raise_signal(SIGINT)", further) == (143, "", "")
+@pytest.mark.parametrize(
+    ("limit_s", "further"), [(0.01, "threading.Event().wait()"), (600.0, "raise_signal(SIGINT)")]
+)
+def test_further_signals_end_a_process_that_does_not_finish_closing(
+    tmp_path: Path, limit_s: float, further: str
+) -> None:
+    assert closing(tmp_path, f"signals.CLOSING_S = {limit_s}; raise_signal(SIGINT)", further) == (
+        143,
+        "",
+        "",
+    )

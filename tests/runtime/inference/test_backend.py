@@ -1,4 +1,4 @@
-"""An engine with a backend whose faults the tests choose.  tests/test_backends.py has real Triton."""
+"""An engine with a backend whose faults the tests choose. tests/test_backends.py has real Triton."""
 
 from __future__ import annotations
 
@@ -30,11 +30,20 @@ from tests.runtime.models.onnx_files import arrays, write
 pytestmark = pytest.mark.slow
 X = np.float32([[11, 12, 13]])
 MARK = np.float32(1.00001)
-"""The server's predictions differ by this factor, which is within the tolerance and shows who has computed."""
+"""The server's predictions differ by this factor, which is within the tolerance and shows who has
+computed.
+"""
 
 
 def encode(values: np.ndarray, **changes: Any) -> bytes:
-    return json.dumps({"outputs": [{"name": "y", "datatype": "FP32", "shape": values.shape, "data": values.tolist()} | changes]}).encode()
+    return json.dumps(
+        {
+            "outputs": [
+                {"name": "y", "datatype": "FP32", "shape": values.shape, "data": values.tolist()}
+                | changes
+            ]
+        }
+    ).encode()
 
 
 class Server(ThreadingHTTPServer):
@@ -63,11 +72,13 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         if self.generation != self.server.generation:
             raise ConnectionError
+
         reply = self.answer(body)
         if isinstance(reply, int):
             self.error_message_format = "%(explain)s"
             self.send_error(reply, explain=self.headers["Authorization"])
             return
+
         self.send_response(200)
         self.send_header("Content-Length", str(len(reply)))
         self.send_header("Connection", "keep-alive" if self.server.keeps_alive else "close")
@@ -79,7 +90,9 @@ class Handler(BaseHTTPRequestHandler):
             return 401
         if self.path != "/v2/models/net/infer":
             return 404
-        if self.headers["Content-Type"] != "application/json" or (given := json.loads(body)["inputs"][0])["shape"] != [1, 3]:
+        if self.headers["Content-Type"] != "application/json" or (
+            given := json.loads(body)["inputs"][0]
+        )["shape"] != [1, 3]:
             return 400
         return self.server.reply(MARK * np.maximum(np.float32([given["data"]]) - 10, 0))
 
@@ -99,9 +112,15 @@ def serve(tls: ssl.SSLContext | None = None) -> Iterator[Server]:
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Like a detector, it finds nothing in random inputs."""
     folder = tmp_path_factory.mktemp("model")
-    file = write(folder, "(float[N,3] x) => (float[N,3] y) { less = Sub(x, ten)  y = Relu(less) }", ten=np.float32(10))
+    file = write(
+        folder,
+        "(float[N,3] x) => (float[N,3] y) { less = Sub(x, ten)  y = Relu(less) }",
+        ten=np.float32(10),
+    )
     examples = arrays(folder, x=np.arange(60, dtype=np.float32).reshape(20, 3))
-    return build_spec(add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), folder)
+    return build_spec(
+        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), folder
+    )
 
 
 @pytest.fixture(autouse=True)
@@ -118,7 +137,9 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture
 def engine(model: Path, server: Server) -> Engine:
-    engine = Engine(model, backend=BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"}))
+    engine = Engine(
+        model, backend=BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"})
+    )
     assert not is_remote(engine), "an empty prediction proves nothing"
     engine.check()
     assert is_remote(engine), engine.fallback
@@ -130,7 +151,7 @@ def run(engine: Engine, x: np.ndarray) -> np.ndarray:
 
 
 def is_remote(engine: Engine, x: np.ndarray = X) -> bool:
-    """Whether the server has answered.  The prediction must be right in any case."""
+    """Whether the server has answered. The prediction must be right in any case."""
     y = run(engine, x)
     np.testing.assert_allclose(y, x - 10, rtol=1e-4)
     return not np.array_equal(y, x - 10, equal_nan=True)
@@ -154,7 +175,9 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_node_computes_while_the_server_fails(engine: Engine, server: Server, fault: str) -> None:
+def test_the_node_computes_while_the_server_fails(
+    engine: Engine, server: Server, fault: str
+) -> None:
     server.reply = FAULTS[fault]
     assert not is_remote(engine)
     assert "is not used, because it" in engine.fallback
@@ -165,11 +188,14 @@ def test_the_node_computes_while_the_server_fails(engine: Engine, server: Server
     for _ in range(1 + backend.PROBATION_CHECKS * is_wrong_result):
         assert engine.fallback
         engine.check()
+
     assert is_remote(engine)
     assert not engine.fallback
 
 
-def test_a_request_does_not_wait_for_a_frozen_server(engine: Engine, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_does_not_wait_for_a_frozen_server(
+    engine: Engine, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(backend, "STALL_S", 0.0)
     thawed = threading.Event()
     server.reply = lambda y: thawed.wait() and encode(y)
@@ -179,20 +205,26 @@ def test_a_request_does_not_wait_for_a_frozen_server(engine: Engine, server: Ser
 
 
 @pytest.mark.parametrize("factor", [1.0, 1.01])
-def test_a_server_that_has_started_again_is_compared_before_the_next_request(engine: Engine, server: Server, factor: float) -> None:
+def test_a_server_that_has_started_again_is_compared_before_the_next_request(
+    engine: Engine, server: Server, factor: float
+) -> None:
     server.generation += 1
     server.reply = lambda y: encode(factor * y)
     assert is_remote(engine) == (factor == 1)
 
 
-def test_a_server_that_ends_each_connection_is_compared_before_each_request(engine: Engine, server: Server) -> None:
+def test_a_server_that_ends_each_connection_is_compared_before_each_request(
+    engine: Engine, server: Server
+) -> None:
     server.keeps_alive = False
     assert all(is_remote(engine) for _ in range(backend.MAX_BACKEND_WORKERS))
     server.reply = lambda y: encode(2 * y)
     assert not is_remote(engine)
 
 
-def test_a_prediction_that_hangs_on_rounding_does_not_count_against_the_server(engine: Engine, server: Server) -> None:
+def test_a_prediction_that_hangs_on_rounding_does_not_count_against_the_server(
+    engine: Engine, server: Server
+) -> None:
     server.reply = lambda y: encode(y + 1e-5)
     run(engine, np.float32([[10.001] * 3]))
     engine.check()
@@ -204,12 +236,15 @@ def test_the_server_gets_the_rows_of_a_batch_one_by_one(engine: Engine) -> None:
     np.testing.assert_array_equal(rows, [[MARK * (X - 10)]] * 2)
 
 
-def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right(engine: Engine, server: Server) -> None:
+def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right(
+    engine: Engine, server: Server
+) -> None:
     server.reply = lambda y: encode(np.minimum(y, 6))
     run(engine, 2 * X)
     for _ in range(3):
         engine.check()
         assert not is_remote(engine)
+
     assert "its outputs differ" in engine.fallback
     server.reply = encode
     for _ in range(backend.PROBATION_CHECKS + 1):
@@ -218,33 +253,44 @@ def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right
     assert is_remote(engine)
 
 
-def test_lucky_checks_do_not_readmit_a_server_with_a_stale_replica(engine: Engine, server: Server) -> None:
+def test_lucky_checks_do_not_readmit_a_server_with_a_stale_replica(
+    engine: Engine, server: Server
+) -> None:
     for factor in [2, 1, 1, 1] * 3:
         server.reply = lambda y, factor=factor: encode(factor * y)
         engine.check()
         assert not is_remote(engine)
 
 
-def test_a_quarantine_outlasts_a_restart_until_the_owner_ends_it(model: Path, server: Server, tmp_path: Path) -> None:
-    config = BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"}, quarantine_dir=str(tmp_path))
+def test_a_quarantine_outlasts_a_restart_until_the_owner_ends_it(
+    model: Path, server: Server, tmp_path: Path
+) -> None:
+    config = BackendConfig(
+        urls={"": f"http://127.0.0.1:{server.server_port}"}, quarantine_dir=str(tmp_path)
+    )
     for server.reply in (lambda y: encode(2 * y), encode):
         engine = Engine(model, backend=config)
         run(engine, X)
         engine.check()
         assert not is_remote(engine)
+
     Path(engine.fallback.partition("delete ")[2]).unlink()
     engine.check()
     assert is_remote(engine)
 
 
 @pytest.mark.parametrize("x", [np.tile(X, (2, 1)), X * np.inf])
-def test_an_input_that_the_server_does_not_take_is_not_its_fault(engine: Engine, x: np.ndarray) -> None:
+def test_an_input_that_the_server_does_not_take_is_not_its_fault(
+    engine: Engine, x: np.ndarray
+) -> None:
     assert not is_remote(engine, x)
     engine.check()
     assert is_remote(engine)
 
 
-def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tmp_path: Path) -> None:
+def test_the_certificate_is_verified_and_a_renewed_token_is_sent(
+    model: Path, tmp_path: Path
+) -> None:
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     make_keys(tmp_path)
     load_certificate(tmp_path, [], tls)
@@ -253,12 +299,18 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tm
     with serve(tls) as server:
         server.token = "new"
         urls = {"net": f"https://127.0.0.1:{server.server_port}/v2/models/net"}
-        for ca_file, reason in (("", "certificate verify failed"), (str(tmp_path / "http.crt"), "returned 401")):
-            engine = Engine(model, backend=BackendConfig(urls=urls, token_file=str(token), ca_file=ca_file))
+        for ca_file, reason in (
+            ("", "certificate verify failed"),
+            (str(tmp_path / "http.crt"), "returned 401"),
+        ):
+            engine = Engine(
+                model, backend=BackendConfig(urls=urls, token_file=str(token), ca_file=ca_file)
+            )
             run(engine, X)
             engine.check()
             assert reason in engine.fallback
             assert "Bearer old" not in engine.fallback
+
         token.write_text("new\n")
         engine.check()
         assert is_remote(engine)
@@ -275,7 +327,9 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tm
 )
 def test_unsafe_backends_are_refused(tier: Any, url: str, text: str) -> None:
     with pytest.raises(InvalidConfig, match=text):
-        NodeConfig(name="node", tier=tier, backend=BackendConfig(urls={"": url}, token_file="token"))
+        NodeConfig(
+            name="node", tier=tier, backend=BackendConfig(urls={"": url}, token_file="token")
+        )
 
 
 def test_a_cancelled_request_leaves_the_server_in_use(engine: Engine, server: Server) -> None:

@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor
-from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s, fit_fixed_fraction, stack, unstack
+from drlctl.runtime.inference.batching import (
+    BatchingConfig,
+    estimate_batch_s,
+    fit_fixed_fraction,
+    stack,
+    unstack,
+)
 from drlctl.runtime.messages import DType, TensorSpec
 
 DTYPES: list[DType] = ["float32", "float16", "uint8", "int8", "int32", "int64"]
@@ -20,7 +26,14 @@ DTYPES: list[DType] = ["float32", "float16", "uint8", "int8", "int32", "int64"]
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"max_batch": 0}, {"max_batch": 1025}, {"max_hold_s": -1.0}, {"max_hold_s": math.inf}, {"max_stretch_s": math.nan}, {"hold": 1}],
+    [
+        {"max_batch": 0},
+        {"max_batch": 1025},
+        {"max_hold_s": -1.0},
+        {"max_hold_s": math.inf},
+        {"max_stretch_s": math.nan},
+        {"hold": 1},
+    ],
 )
 def test_impossible_batching_is_refused(wrong: dict[str, Any]) -> None:
     """Invalid fields of the configuration are refused."""
@@ -50,12 +63,22 @@ def test_fixed_fraction_stays_a_fraction() -> None:
             fit_fixed_fraction(few)
 
 
-@given(st.lists(st.tuples(st.lists(st.integers(0, 4), max_size=3), st.sampled_from(DTYPES)), min_size=1, max_size=3), st.integers(1, 6))
+@given(
+    st.lists(
+        st.tuples(st.lists(st.integers(0, 4), max_size=3), st.sampled_from(DTYPES)),
+        min_size=1,
+        max_size=3,
+    ),
+    st.integers(1, 6),
+)
 def test_unstack_inverts_stack(cut: list[tuple[list[int], DType]], number: int) -> None:
     """`unstack` returns the tensors that were stacked."""
     specs = [TensorSpec(shape=(1, *extents), dtype=dtype) for extents, dtype in cut]
     rng = np.random.default_rng(0)
-    requests = [[rng.integers(0, 100, spec.shape).astype(spec.dtype) for spec in specs] for _ in range(number)]
+    requests = [
+        [rng.integers(0, 100, spec.shape).astype(spec.dtype) for spec in specs]
+        for _ in range(number)
+    ]
     batch = stack(requests)
     assert [tensor.shape for tensor in batch] == [(number, *spec.shape[1:]) for spec in specs]
     for given_tensors, back in zip(requests, unstack(batch, number), strict=True):

@@ -21,7 +21,9 @@ REST = 1 - SHARES.sum(axis=1, keepdims=True)
 
 
 def yolox() -> np.ndarray:
-    """The first object in the cell of column 2 and row 1 with stride 8, the second in that of column 1 and row 0 with stride 32."""
+    """The first object in the cell of column 2 and row 1 with stride 8, the second in that of
+    column 1 and row 0 with stride 32.
+    """
     rows = np.zeros((128 + 32 + 8, 8))
     rows[1 * 16 + 2] = [20 / 8 - 2, 20 / 8 - 1, np.log(20 / 8), np.log(20 / 8), 1, *SHARES[0]]
     rows[128 + 32 + 1] = [45 / 32 - 1, 30 / 32, np.log(30 / 32), np.log(20 / 32), 1, *SHARES[1]]
@@ -32,13 +34,22 @@ def yolov7() -> list[np.ndarray]:
     """The same cells, with the anchors 40 x 28 and 142 x 110."""
     fine, middle, coarse = (np.zeros((24, 64 // stride, 128 // stride)) for stride in (8, 16, 32))
     fine[16:, 1, 2] = [0.5, 1, (20 / 40) ** 0.5 / 2, (20 / 28) ** 0.5 / 2, 1, *SHARES[0]]
-    coarse[:8, 0, 1] = [29 / 64, 46 / 64, (30 / 142) ** 0.5 / 2, (20 / 110) ** 0.5 / 2, 1, *SHARES[1]]
+    coarse[:8, 0, 1] = [
+        29 / 64,
+        46 / 64,
+        (30 / 142) ** 0.5 / 2,
+        (20 / 110) ** 0.5 / 2,
+        1,
+        *SHARES[1],
+    ]
     return [fine, middle, coarse]
 
 
 ANSWERS = {
     "yolov7": yolov7(),
-    "yolo-nas": [np.array([[0, 10, 10, 30, 30, 0.9, 2], [0, 30, 20, 60, 40, 0.8, 1], [0, 0, 0, 0, 0, 1, -1]])],
+    "yolo-nas": [
+        np.array([[0, 10, 10, 30, 30, 0.9, 2], [0, 30, 20, 60, 40, 0.8, 1], [0, 0, 0, 0, 0, 1, -1]])
+    ],
     "yolov8-rows": [np.hstack([CENTRED, SHARES])],
     "yolov8": [np.hstack([CENTRED, SHARES]).repeat(2, axis=0).T],
     "yolov5": [np.hstack([CENTRED, np.full((3, 1), 0.95), SHARES / 0.95]).repeat(2, axis=0)],
@@ -54,7 +65,11 @@ ANSWERS = {
 
 def objects(layout: str, outputs: list[np.ndarray], **settings: float) -> np.ndarray:
     """The objects in outputs without their batch axis."""
-    return find_objects([tensor[None] for tensor in outputs], Reading(outputs=tuple(range(len(outputs))), boxes=layout, **settings), SIZE)
+    return find_objects(
+        [tensor[None] for tensor in outputs],
+        Reading(outputs=tuple(range(len(outputs))), boxes=layout, **settings),
+        SIZE,
+    )
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -103,7 +118,13 @@ def test_images_without_objects() -> None:
         ("rows", [np.zeros((10, 7))]),
         ("ssd", [SHARES, np.zeros((5, 4))]),
     ],
-    ids=["no table", "keypoints in place of probabilities", "logits", "a further column", "other numbers of boxes and scores"],
+    ids=[
+        "no table",
+        "keypoints in place of probabilities",
+        "logits",
+        "a further column",
+        "other numbers of boxes and scores",
+    ],
 )
 def test_other_answers_are_refused(layout: str, outputs: list[np.ndarray]) -> None:
     """The message has the expected layout."""

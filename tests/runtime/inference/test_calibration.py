@@ -7,13 +7,24 @@ import math
 import numpy as np
 import pytest
 
-from drlctl.runtime.inference.calibration import MARGIN_POWER, MIN_CHECKS, WINDOW, Calibration, calibrate, compute_checks
+from drlctl.runtime.inference.calibration import (
+    MARGIN_POWER,
+    MIN_CHECKS,
+    WINDOW,
+    Calibration,
+    calibrate,
+    compute_checks,
+)
 
 
-def draw_checks(rng: np.random.Generator, count: int, offset: float = 0.5, power: float = MARGIN_POWER) -> np.ndarray:
+def draw_checks(
+    rng: np.random.Generator, count: int, offset: float = 0.5, power: float = MARGIN_POWER
+) -> np.ndarray:
     """The risk of a margin m is 1 / (1 + exp(1.2 m^power - offset))."""
     margins = rng.exponential(4.0, count)
-    return np.where(rng.random(count) < 1 / (1 + np.exp(1.2 * margins**power - offset)), -margins, margins)
+    return np.where(
+        rng.random(count) < 1 / (1 + np.exp(1.2 * margins**power - offset)), -margins, margins
+    )
 
 
 def measure_agreement(checks: np.ndarray, min_margin: float) -> float:
@@ -34,7 +45,9 @@ def test_gates_reach_their_target_on_other_requests(target: float, power: float)
     agreement = np.mean([measure_agreement(unseen, gate.min_margin) for gate in gates])
     assert target <= agreement <= target + 0.01, "the prior makes a gate a little careful"
     for gate in gates:
-        assert gate.escalation_rate == pytest.approx(np.mean(np.abs(unseen) < gate.min_margin), abs=0.08)
+        assert gate.escalation_rate == pytest.approx(
+            np.mean(np.abs(unseen) < gate.min_margin), abs=0.08
+        )
 
 
 def test_checks_of_mostly_escalated_requests_do_not_bias_the_gate() -> None:
@@ -44,11 +57,17 @@ def test_checks_of_mostly_escalated_requests_do_not_bias_the_gate() -> None:
     for _ in range(50):
         traffic = draw_checks(rng, 3 * WINDOW)
         checked = traffic[(np.abs(traffic) < 2.5) | (rng.random(len(traffic)) < 0.05)]
-        agreements.append(measure_agreement(unseen, calibrate(checked, 0.99, np.abs(traffic).tolist()).min_margin))
+        agreements.append(
+            measure_agreement(unseen, calibrate(checked, 0.99, np.abs(traffic).tolist()).min_margin)
+        )
     assert np.mean(agreements) == pytest.approx(0.99, abs=0.004)
 
 
-@pytest.mark.parametrize("checks", [[], [9.0] * (MIN_CHECKS - 1), [9.0, -9.0] * 100], ids=["none", "few", "uninformative"])
+@pytest.mark.parametrize(
+    "checks",
+    [[], [9.0] * (MIN_CHECKS - 1), [9.0, -9.0] * 100],
+    ids=["none", "few", "uninformative"],
+)
 def test_everything_escalates_without_evidence(checks: list[float]) -> None:
     gate = calibrate(checks, 0.99)
     assert (gate.min_margin, gate.escalation_rate) == (math.inf, 1.0)

@@ -14,7 +14,11 @@ from hypothesis.extra import numpy as arrays
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference import early_exit as confidence
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import (
+    calibrate_thresholds,
+    compute_normalised_entropy,
+    take_exits,
+)
 
 Case = tuple[np.ndarray, np.ndarray, list[float], float]
 
@@ -30,26 +34,35 @@ def cases(draw: st.DrawFn, num_exits: st.SearchStrategy[int], max_examples: int 
     return entropies, correct, costs, draw(st.sampled_from([0.0, 0.05, 0.1, 0.3, 1.0]))
 
 
-def evaluate(entropies: np.ndarray, correct: np.ndarray, costs: list[float], thresholds: tuple[float, ...]) -> tuple[float, int]:
+def evaluate(
+    entropies: np.ndarray, correct: np.ndarray, costs: list[float], thresholds: tuple[float, ...]
+) -> tuple[float, int]:
     """(total cost, number of correct predictions) of a policy."""
     taken = take_exits(entropies, thresholds)
     return float(np.array(costs)[taken].sum()), int(correct[taken, np.arange(len(taken))].sum())
 
 
 def test_entropy_by_hand() -> None:
-    """Entropy is 1 for equal logits, 0 for one much larger logit, and has its known value in between."""
+    """Entropy is 1 for equal logits, 0 for one much larger logit, and has its known value in
+    between.
+    """
     logits = np.array([[5.0, 5.0], [1000.0, 0.0], [np.log(3.0), 0.0]])
     np.testing.assert_allclose(compute_normalised_entropy(logits), [1.0, 0.0, 0.8112781], atol=1e-7)
     np.testing.assert_allclose(compute_normalised_entropy(np.zeros((2, 3, 7))), np.ones((2, 3)))
 
 
-@given(arrays.arrays(np.float32, (4, 6), elements=st.floats(-(2.0**99), 2.0**99, width=32)), st.floats(-100, 100))
+@given(
+    arrays.arrays(np.float32, (4, 6), elements=st.floats(-(2.0**99), 2.0**99, width=32)),
+    st.floats(-100, 100),
+)
 def test_entropy_is_a_share_and_ignores_a_common_offset(logits: np.ndarray, offset: float) -> None:
     """Entropy is between 0 and 1, and does not change if the same number is added to all logits."""
     entropies = compute_normalised_entropy(logits)
     assert ((entropies >= 0) & (entropies <= 1)).all()
     small = np.clip(logits, -50, 50).astype(np.float64)
-    np.testing.assert_allclose(compute_normalised_entropy(small + offset), compute_normalised_entropy(small), atol=1e-9)
+    np.testing.assert_allclose(
+        compute_normalised_entropy(small + offset), compute_normalised_entropy(small), atol=1e-9
+    )
 
 
 def test_first_confident_exit_is_taken() -> None:
@@ -60,13 +73,15 @@ def test_first_confident_exit_is_taken() -> None:
 
 
 def test_thresholds_by_hand() -> None:
-    """Calibration finds the hand-computed threshold for four examples and two exits with costs 1 and 3.
+    """Calibration finds the hand-computed threshold for four examples and two exits with costs 1
+    and 3.
 
         entropy of exit 0       0.1  0.2  0.3  0.4
         exit 0 is correct        1    0    1    0
         exit 1 is correct        1    1    0    1
 
-    If 0, 1, 2, 3 or 4 examples take exit 0, then 3, 3, 2, 3 or 2 are correct, at a cost of 12, 10, 8, 6 or 4.
+    If 0, 1, 2, 3 or 4 examples take exit 0, then 3, 3, 2, 3 or 2 are correct, at a cost of 12, 10,
+    8, 6 or 4.
     """
     entropies = np.array([[0.1, 0.2, 0.3, 0.4], [0.0, 0.0, 0.0, 0.0]])
     correct = np.array([[1, 0, 1, 0], [1, 1, 0, 1]])
@@ -84,7 +99,9 @@ def test_one_exit_has_no_threshold() -> None:
 
 @given(cases(st.integers(2, 4)))
 def test_loss_is_never_exceeded_on_the_calibration_set(case: Case) -> None:
-    """On the calibration set, the loss of accuracy is at most as allowed, and the cost does not rise."""
+    """On the calibration set, the loss of accuracy is at most as allowed, and the cost does not
+    rise.
+    """
     entropies, correct, costs, loss = case
     thresholds = calibrate_thresholds(*case)
     assert len(thresholds) == len(costs) - 1
@@ -102,7 +119,9 @@ def test_small_searches_are_exact(case: Case) -> None:
     least = int(correct[-1].sum()) - loss * len(correct[-1]) - 1e-9
     all_cases = [evaluate(entropies, correct, costs, thresholds) for thresholds in product(*grid)]
     cost, num_correct = evaluate(entropies, correct, costs, calibrate_thresholds(*case))
-    assert (cost, -num_correct) == min((cost, -right) for cost, right in all_cases if right >= least)
+    assert (cost, -num_correct) == min(
+        (cost, -right) for cost, right in all_cases if right >= least
+    )
 
 
 def test_large_searches_keep_the_loss_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,7 +148,9 @@ def test_large_searches_keep_the_loss_too(monkeypatch: pytest.MonkeyPatch) -> No
         (np.ones((2, 3)), np.ones((2, 3)), [1.0, 2.0], -0.1),
     ],
 )
-def test_impossible_inputs_are_refused(entropies: np.ndarray, correct: np.ndarray, costs: list[float], loss: float) -> None:
+def test_impossible_inputs_are_refused(
+    entropies: np.ndarray, correct: np.ndarray, costs: list[float], loss: float
+) -> None:
     """Invalid shapes, values, costs and losses are refused."""
     with pytest.raises(InvalidInput):
         calibrate_thresholds(entropies, correct, costs, loss)
@@ -138,6 +159,11 @@ def test_impossible_inputs_are_refused(entropies: np.ndarray, correct: np.ndarra
 @pytest.mark.slow
 def test_nodes_can_use_it() -> None:
     """The module imports neither torch, onnx nor scikit-learn."""
-    code = "import sys, runtime.inference.early_exit; print([name for name in ('torch', 'onnx', 'sklearn') if name in sys.modules])"
-    done = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True, timeout=60)
+    code = (
+        "import sys, runtime.inference.early_exit; print([name for name in ('torch', 'onnx',"
+        " 'sklearn') if name in sys.modules])"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code], check=True, capture_output=True, text=True, timeout=60
+    )
     assert done.stdout.strip() == "[]"

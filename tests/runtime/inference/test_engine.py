@@ -72,9 +72,18 @@ def test_huge_finite_inputs_pass(engine: Engine) -> None:
 
 @pytest.mark.parametrize(
     ("variant", "start", "stop", "exit"),
-    [("int4", 0, 3, 0), ("fp32", 3, 3, None), ("fp32", 4, 3, None), ("fp32", 0, 8, None), ("fp32", 0, 4, 0), ("fp32", 0, 7, 3)],
+    [
+        ("int4", 0, 3, 0),
+        ("fp32", 3, 3, None),
+        ("fp32", 4, 3, None),
+        ("fp32", 0, 8, None),
+        ("fp32", 0, 4, 0),
+        ("fp32", 0, 7, 3),
+    ],
 )
-def test_segments_that_do_not_exist_are_refused(engine: Engine, variant: str, start: int, stop: int, exit: int | None) -> None:
+def test_segments_that_do_not_exist_are_refused(
+    engine: Engine, variant: str, start: int, stop: int, exit: int | None
+) -> None:
     """Unknown variants, stages and exits raise UnknownModel."""
     with pytest.raises(UnknownModel):
         engine.run(variant, start, stop, exit, [IMAGE])
@@ -128,7 +137,10 @@ def test_weights_are_stored_once(digits_model: Path) -> None:
     for name, info in load_manifest(digits_model).variants.items():
         taken = [weight for segment in info.segments.values() for weight in segment.weights]
         assert len(taken) > 5 * len(set(taken))
-        assert sum(path.stat().st_size for path in (digits_model / name).iterdir()) < 3 * info.size_bytes
+        assert (
+            sum(path.stat().st_size for path in (digits_model / name).iterdir())
+            < 3 * info.size_bytes
+        )
 
 
 def test_preload_finds_what_is_broken(digits_model: Path, tmp_path: Path) -> None:
@@ -156,7 +168,11 @@ def test_inputs_from_the_wire_are_taken_as_they_are(engine: Engine, digits_model
     image = load_examples(digits_model, "test").images[0]
     (ordinary,) = engine.run("fp32", 0, 3, None, [image])
     (expected,) = engine.run("fp32", 3, 7, 2, [ordinary])
-    unaligned = np.frombuffer(b"x" + ordinary.tobytes(), dtype=np.uint8)[1:].view(np.float32).reshape(ordinary.shape)
+    unaligned = (
+        np.frombuffer(b"x" + ordinary.tobytes(), dtype=np.uint8)[1:]
+        .view(np.float32)
+        .reshape(ordinary.shape)
+    )
     strided = np.ascontiguousarray(ordinary.transpose(0, 2, 3, 1)).transpose(0, 3, 1, 2)
     assert not unaligned.flags.aligned
     assert not strided.flags.c_contiguous
@@ -175,9 +191,15 @@ def test_threads_share_an_engine(digits_model: Path) -> None:
 
     def work(index: int) -> None:
         gate.wait(30)
-        tensors = shared.run("int8", 0, index % 7 + 1, None, [images[index]]) if index % 8 < 7 else None
+        tensors = (
+            shared.run("int8", 0, index % 7 + 1, None, [images[index]]) if index % 8 < 7 else None
+        )
         stop = index % 7 + 1
-        found[index] = shared.run("int8", stop, 7, 2, tensors)[0] if tensors else shared.run("int8", 0, 7, 2, [images[index]])[0]
+        found[index] = (
+            shared.run("int8", stop, 7, 2, tensors)[0]
+            if tensors
+            else shared.run("int8", 0, 7, 2, [images[index]])[0]
+        )
 
     threads = [threading.Thread(target=work, args=(index,)) for index in range(len(images))]
     for thread in threads:
@@ -228,13 +250,17 @@ def test_rows_of_a_batch_are_what_they_are_alone(
     together = engine.run_batch(variant, start, stop, exit, rows)
     for found, row in zip(together, rows, strict=True):
         for got, wanted in zip(found, engine.run(variant, start, stop, exit, row), strict=True):
-            np.testing.assert_allclose(got, wanted, rtol=1e-4, atol=1e-4 if wanted.dtype.kind == "f" else 1)
+            np.testing.assert_allclose(
+                got, wanted, rtol=1e-4, atol=1e-4 if wanted.dtype.kind == "f" else 1
+            )
 
 
 def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
     engine: Engine, digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its weights are in memory once per stage, not once per segment, and the listed files are enough."""
+    """Its weights are in memory once per stage, not once per segment, and the listed files are
+    enough.
+    """
     monkeypatch.setattr(manifest, "LARGE_WEIGHTS_BYTES", 1)
     monkeypatch.setattr(manifest, "SMALL_WEIGHTS_BYTES", 1)
     shutil.copytree(digits_model, tmp_path, dirs_exist_ok=True)
@@ -242,11 +268,16 @@ def test_segments_of_a_large_variant_share_the_sessions_of_its_stages(
     for path in (tmp_path / "fp32").iterdir():
         if f"fp32/{path.name}" not in needed:
             path.unlink()
+
     staged = Engine(tmp_path)
     images = [[image] for image in load_examples(digits_model, "test").images[:3]]
     found = [staged.run("fp32", 0, 7, 2, image) for image in images]
-    np.testing.assert_allclose(found, [engine.run("fp32", 0, 7, 2, image) for image in images], rtol=1e-4, atol=1e-4)
-    np.testing.assert_allclose(staged.run_batch("fp32", 0, 7, 2, images), found, rtol=1e-4, atol=1e-4)
+    np.testing.assert_allclose(
+        found, [engine.run("fp32", 0, 7, 2, image) for image in images], rtol=1e-4, atol=1e-4
+    )
+    np.testing.assert_allclose(
+        staged.run_batch("fp32", 0, 7, 2, images), found, rtol=1e-4, atol=1e-4
+    )
     staged.load("fp32", 2, 6, None)
     assert len(staged._sessions) == 7
 
@@ -263,16 +294,26 @@ def sharing(monkeypatch: pytest.MonkeyPatch, engine: Engine) -> None:
 
 
 @pytest.mark.usefixtures("sharing")
-def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(engine: Engine, digits_model: Path) -> None:
+def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(
+    engine: Engine, digits_model: Path
+) -> None:
     before = set(shared_weights._IN_MEMORY)
     first, second = Engine(digits_model), Engine(digits_model)
     image = [load_examples(digits_model, "test").images[0]]
     for each in (first, second):
-        np.testing.assert_array_equal(each.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image))
+        np.testing.assert_array_equal(
+            each.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image)
+        )
         each.load("fp32", 0, 5, None)
+
     files = engine.manifest.variants["fp32"].segments
     kernels = [
-        {value.data_ptr() for value in getattr(each._sessions["fp32", files[key]].session.session, "shared", {}).values()}
+        {
+            value.data_ptr()
+            for value in getattr(
+                each._sessions["fp32", files[key]].session.session, "shared", {}
+            ).values()
+        }
         for each, key in ((first, "0-7x2"), (second, "0-7x2"), (second, "2-3"))
     ]
     assert kernels[0] == kernels[1] > kernels[2] > set()
@@ -282,7 +323,9 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(e
 
 
 @pytest.mark.usefixtures("sharing")
-def test_a_stored_network_is_optimised_again_only_after_damage_or_an_upgrade(engine: Engine, digits_model: Path, tmp_path: Path) -> None:
+def test_a_stored_network_is_optimised_again_only_after_damage_or_an_upgrade(
+    engine: Engine, digits_model: Path, tmp_path: Path
+) -> None:
     store = ArtifactStore(tmp_path, 1 << 30)
     for file in list_stored_files(engine.manifest):
         store.keep(file.sha256, (digits_model / file.path).read_bytes())
@@ -290,8 +333,12 @@ def test_a_stored_network_is_optimised_again_only_after_damage_or_an_upgrade(eng
     segment = ("fp32", 0, 7, 2, [load_examples(digits_model, "test").images[0]])
 
     def count_optimisations() -> int:
-        with patch("drlctl.runtime.inference.sessions.optimise", wraps=shared_weights.optimise) as optimise:
-            np.testing.assert_array_equal(Engine(StoredModel(engine.manifest, store)).run(*segment), engine.run(*segment))
+        with patch(
+            "drlctl.runtime.inference.sessions.optimise", wraps=shared_weights.optimise
+        ) as optimise:
+            np.testing.assert_array_equal(
+                Engine(StoredModel(engine.manifest, store)).run(*segment), engine.run(*segment)
+            )
         return optimise.call_count
 
     assert [count_optimisations(), count_optimisations()] == [1, 0]
@@ -316,7 +363,9 @@ def test_without_room_for_temporary_files_the_stages_run_with_copies(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     staged = Engine(digits_model)
     image = [load_examples(digits_model, "test").images[0]]
-    np.testing.assert_allclose(staged.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image), rtol=1e-4, atol=1e-4)
+    np.testing.assert_allclose(
+        staged.run("fp32", 0, 7, 2, image), engine.run("fp32", 0, 7, 2, image), rtol=1e-4, atol=1e-4
+    )
     assert len(staged._sessions) == 7
 
 

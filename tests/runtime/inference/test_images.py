@@ -33,22 +33,33 @@ def test_what_is_no_image_is_refused(shape: tuple[int, ...]) -> None:
 def test_block_means_by_hand() -> None:
     """Block means have hand-computed values, also if the cells differ in size."""
     np.testing.assert_allclose(average_blocks(np.array([[0, 2, 3, 6, 9]]), 1, 2), [[1, 6]])
-    np.testing.assert_allclose(average_blocks(np.arange(16).reshape(4, 4), 2, 2), [[2.5, 4.5], [10.5, 12.5]])
+    np.testing.assert_allclose(
+        average_blocks(np.arange(16).reshape(4, 4), 2, 2), [[2.5, 4.5], [10.5, 12.5]]
+    )
 
 
 @given(st.integers(1, 20), st.integers(1, 20), st.integers(1, 24), st.integers(1, 24))
 def test_cells_tile_the_plane(height: int, width: int, num_rows: int, num_columns: int) -> None:
     """Each cell is the mean of its pixels, and a grid finer than the image returns the image."""
-    plane = np.random.default_rng(height * 31 + width).integers(0, 256, (height, width)).astype(np.uint8)
+    plane = (
+        np.random.default_rng(height * 31 + width)
+        .integers(0, 256, (height, width))
+        .astype(np.uint8)
+    )
     means = average_blocks(plane, num_rows, num_columns)
     rows, columns = min(height, num_rows), min(width, num_columns)
     assert means.shape == (rows, columns)
     for row in range(rows):
         for column in range(columns):
-            cell = plane[row * height // rows : (row + 1) * height // rows, column * width // columns : (column + 1) * width // columns]
+            cell = plane[
+                row * height // rows : (row + 1) * height // rows,
+                column * width // columns : (column + 1) * width // columns,
+            ]
             assert means[row, column] == pytest.approx(cell.mean(), rel=1e-5)
 
 
 def test_thumbnail_is_small_and_grey() -> None:
     """The thumbnail of a colour image is grey and small."""
-    assert make_thumbnail(np.full((1, 3, 6, 4), 7, dtype=np.uint8), 2) == pytest.approx(np.full((2, 2), 7.0))
+    assert make_thumbnail(np.full((1, 3, 6, 4), 7, dtype=np.uint8), 2) == pytest.approx(
+        np.full((2, 2), 7.0)
+    )

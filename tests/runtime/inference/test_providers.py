@@ -16,7 +16,11 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import PROVIDERS, append_cpu
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
-ABSENT = [name for name, provider in PROVIDERS.items() if provider.full_name not in ort.get_available_providers()]
+ABSENT = [
+    name
+    for name, provider in PROVIDERS.items()
+    if provider.full_name not in ort.get_available_providers()
+]
 
 
 def test_the_cpu_is_the_last() -> None:

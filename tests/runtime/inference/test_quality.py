@@ -7,11 +7,17 @@ import pytest
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
-from drlctl.runtime.inference.quality import KINDS, MAX_VALUES, compute_lowest_iou, cosine_similarity, score_relative_error
+from drlctl.runtime.inference.quality import (
+    KINDS,
+    MAX_VALUES,
+    compute_lowest_iou,
+    cosine_similarity,
+    score_relative_error,
+)
 
 
 def test_lowest_iou_by_hand() -> None:
-    """Class 0 has IoU 1/2 and class 1 has 2/3.  An invented class has 0."""
+    """Class 0 has IoU 1/2 and class 1 has 2/3. An invented class has 0."""
     expected = np.array([0, 0, 1, 1])
     assert compute_lowest_iou(np.array([0, 1, 1, 1]), expected) == 1 / 2
     assert compute_lowest_iou(np.array([0, 2, 1, 1]), expected) == 0
@@ -20,7 +26,9 @@ def test_lowest_iou_by_hand() -> None:
 
 @pytest.mark.parametrize("shape", [(1, 84, 8400), (1, 5, 64), (1, 5, 1)])
 @pytest.mark.parametrize("axes", [(0, 1, 2), (0, 2, 1)])
-def test_zeroed_scores_count_beside_positions_in_pixels(shape: tuple[int, ...], axes: tuple[int, ...]) -> None:
+def test_zeroed_scores_count_beside_positions_in_pixels(
+    shape: tuple[int, ...], axes: tuple[int, ...]
+) -> None:
     """Both for a prediction of unknown meaning, and in the comparison of cuts and providers."""
     output = np.random.default_rng(0).uniform(0.01, 0.02, shape)
     output[:, :4] *= 30_000
@@ -29,15 +37,23 @@ def test_zeroed_scores_count_beside_positions_in_pixels(shape: tuple[int, ...], 
     kind = KINDS["tensors"]
     assert kind.grade([zeroed], kind.summarise([output])) < 0.6
     assert kind.is_right([1.01 * output], kind.summarise([output]))
-    assert measure_deviation([zeroed], [output]).relative > TOLERANCE > measure_deviation([1.0001 * output + 1e-5], [output]).relative
+    assert (
+        measure_deviation([zeroed], [output]).relative
+        > TOLERANCE
+        > measure_deviation([1.0001 * output + 1e-5], [output]).relative
+    )
 
 
 def test_similarities_by_hand() -> None:
     """The worst tensor counts, and scores are not negative."""
     expected = np.array([[3.0, 4.0], [1.0, 0.0]])
-    assert cosine_similarity(np.array([[6.0, 8.0], [1.0, 1.0]]), expected) == pytest.approx(0.5**0.5)
+    assert cosine_similarity(np.array([[6.0, 8.0], [1.0, 1.0]]), expected) == pytest.approx(
+        0.5**0.5
+    )
     assert cosine_similarity(-expected, expected) == 0
-    assert score_relative_error(np.array([[3.0, 3.0], [1.0, 0.0]]), expected) == pytest.approx(1 - 1 / 5)
+    assert score_relative_error(np.array([[3.0, 3.0], [1.0, 0.0]]), expected) == pytest.approx(
+        1 - 1 / 5
+    )
     assert score_relative_error(4 * expected, expected) == 0
 
 
@@ -51,7 +67,9 @@ def test_classes_in_the_prediction_are_a_map_or_sequence() -> None:
 def test_several_labels_by_hand() -> None:
     """One of the three labels that either has is shared."""
     kind = KINDS["labels"]
-    assert kind.grade([np.array([[0.9, 0.6, 0.1, 0.2]])], kind.summarise([np.array([[0.7, 0.4, 0.8, 0.0]])])) == pytest.approx(1 / 3)
+    assert kind.grade(
+        [np.array([[0.9, 0.6, 0.1, 0.2]])], kind.summarise([np.array([[0.7, 0.4, 0.8, 0.0]])])
+    ) == pytest.approx(1 / 3)
 
 
 def test_answers_of_other_sizes_are_compared() -> None:
@@ -64,7 +82,9 @@ def test_answers_of_other_sizes_are_compared() -> None:
 
 @pytest.mark.parametrize("channels_last", [False, True])
 def test_maps_are_compared_by_class(channels_last: bool) -> None:
-    """The summary of a large map is small, and has the most likely class of evenly spread positions."""
+    """The summary of a large map is small, and has the most likely class of evenly spread
+    positions.
+    """
     logits = np.zeros((1, 5, 600, 600), dtype=np.float32)
     logits[0, 4, :, :300] = 1
     logits[0, 2, :, 300:] = 1

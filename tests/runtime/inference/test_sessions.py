@@ -18,18 +18,28 @@ from drlctl.runtime.messages import TensorSpec
 
 def graph_that_reads(location: str) -> Graph:
     """x + w, where the file `location` has the four floats w."""
-    weight = TensorProto(name="w", data_type=TensorProto.FLOAT, dims=[4], data_location=TensorProto.EXTERNAL)
+    weight = TensorProto(
+        name="w", data_type=TensorProto.FLOAT, dims=[4], data_location=TensorProto.EXTERNAL
+    )
     for key, value in (("location", location), ("length", "16")):
         weight.external_data.add(key=key, value=value)
+
     ends = [helper.make_tensor_value_info(name, TensorProto.FLOAT, [4]) for name in "xy"]
-    body = helper.make_graph([helper.make_node("Add", ["x", "w"], ["y"])], "reads", ends[:1], ends[1:], [weight])
+    body = helper.make_graph(
+        [helper.make_node("Add", ["x", "w"], ["y"])], "reads", ends[:1], ends[1:], [weight]
+    )
     model = helper.make_model(body, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
     return Graph("reads", model.SerializeToString(), {}, (TensorSpec(dtype="float32", shape=(4,)),))
 
 
 @pytest.mark.parametrize("location", ["secret", "../folder/secret", "/dev/zero"])
-def test_a_graph_reads_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, location: str) -> None:
-    """Its weights are in the model's weights file.  ONNX Runtime would read others from the current folder."""
+def test_a_graph_reads_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, location: str
+) -> None:
+    """Its weights are in the model's weights file.
+
+    ONNX Runtime would read others from the current folder.
+    """
     folder = tmp_path / "folder"
     folder.mkdir()
     (folder / "secret").write_bytes(np.arange(4, dtype=np.float32).tobytes())
@@ -51,7 +61,10 @@ FAULTS = {
 def test_a_provider_that_computes_wrongly_is_not_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str, is_exact: bool
 ) -> None:
-    """Neither if the user names it, nor if it is the fastest.  The CPU stands in for the accelerator."""
+    """Neither if the user names it, nor if it is the fastest.
+
+    The CPU stands in for the accelerator.
+    """
     cuda = PROVIDERS["cuda"].full_name
     on_cpu = ort.InferenceSession
 
@@ -63,16 +76,25 @@ def test_a_provider_that_computes_wrongly_is_not_used(
             return list(map(FAULTS[fault], super().run(*arguments)))
 
     def open_stand_in(data: bytes, options: Any, providers: Any, **_: Any) -> Any:
-        return (Accelerated if cuda in str(providers) else on_cpu)(data, options, ["CPUExecutionProvider"])
+        return (Accelerated if cuda in str(providers) else on_cpu)(
+            data, options, ["CPUExecutionProvider"]
+        )
 
     monkeypatch.setattr(ort, "InferenceSession", open_stand_in)
     monkeypatch.setattr(ort, "get_available_providers", lambda: [cuda, "CPUExecutionProvider"])
     monkeypatch.setattr(sessions, "_load_cuda", lambda: None)
     monkeypatch.setattr(sessions, "_computes", lambda *_: True)
-    monkeypatch.setattr(sessions, "_time_fastest_run_s", lambda session, _: 0.1 if isinstance(session, Accelerated) else 1.0)
+    monkeypatch.setattr(
+        sessions,
+        "_time_fastest_run_s",
+        lambda session, _: 0.1 if isinstance(session, Accelerated) else 1.0,
+    )
     boxes = np.full((1, 5, 64), 600, np.float32)
     boxes[0, 4] = np.where(np.arange(64) < 2, 0.9, 0.01)
-    model = parser.parse_model('<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y) { y = Abs(x) }')
+    model = parser.parse_model(
+        '<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y) { y ='
+        " Abs(x) }"
+    )
     graph = Graph("net", model.SerializeToString(), {}, lambda: [boxes], is_exact=is_exact)
     expected = "cuda" if fault == "rounding" else "cpu"
     assert ProviderSession(graph, ("cuda", "cpu")).provider == rank_providers(graph)[0] == expected

@@ -11,11 +11,22 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import SMALL_CHANGE_S, SpeedEstimate, Timing, measure_speed
 from drlctl.runtime.messages import TIERS, Speed, Tier
 
-MEASURED = Speed((("fp32", 10.0), ("int8", 20.0)), decoding=4.0, speedup=2.0, stage_percents=(("fp32", (50, 150)),))
+MEASURED = Speed(
+    (("fp32", 10.0), ("int8", 20.0)),
+    decoding=4.0,
+    speedup=2.0,
+    stage_percents=(("fp32", (50, 150)),),
+)
 NOT_DECODED = Timing(0.0, 0.0)
 
 
-def after(slowdowns: list[float], *, is_alone: bool = True, at_s: float = 1.0, decoding: Timing = NOT_DECODED) -> Speed | None:
+def after(
+    slowdowns: list[float],
+    *,
+    is_alone: bool = True,
+    at_s: float = 1.0,
+    decoding: Timing = NOT_DECODED,
+) -> Speed | None:
     """The report after a measurement and after requests with fp32."""
     estimate = SpeedEstimate()
     estimate.set_measured(MEASURED)
@@ -28,7 +39,11 @@ def after(slowdowns: list[float], *, is_alone: bool = True, at_s: float = 1.0, d
 def test_slower_requests_slow_every_variant() -> None:
     speed = after([30.0] * 5)
     assert speed is not None
-    assert (speed.get_slowdown("fp32"), speed.get_slowdown("int8"), speed.decoding) == pytest.approx((30.0, 60.0, 12.0))
+    assert (
+        speed.get_slowdown("fp32"),
+        speed.get_slowdown("int8"),
+        speed.decoding,
+    ) == pytest.approx((30.0, 60.0, 12.0))
     assert speed.list_stage_slowdowns("fp32", 2) == pytest.approx([15.0, 45.0])
 
 
@@ -40,16 +55,24 @@ def test_decoding_has_a_speed_of_its_own() -> None:
 
 
 @pytest.mark.parametrize(("reference_s", "expected"), [(0.001, 4.0), (0.1, 5.0)])
-def test_a_small_change_of_decoding_counts_only_if_decoding_takes_long(reference_s: float, expected: float) -> None:
-    assert after([10.0] * 5, decoding=Timing(5 * reference_s, reference_s), at_s=SMALL_CHANGE_S).decoding == pytest.approx(expected)
+def test_a_small_change_of_decoding_counts_only_if_decoding_takes_long(
+    reference_s: float, expected: float
+) -> None:
+    assert after(
+        [10.0] * 5, decoding=Timing(5 * reference_s, reference_s), at_s=SMALL_CHANGE_S
+    ).decoding == pytest.approx(expected)
 
 
 def test_a_stall_and_a_few_requests_change_nothing() -> None:
     assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([5.0] * 4) == MEASURED
 
 
-@pytest.mark.parametrize(("slowdowns", "expected"), [([10.0] * 30 + [40.0, 35.0], 35.0), ([90.0] * 30 + [20.0], 20.0)])
-def test_a_sudden_slowdown_counts_after_two_requests_and_a_recovery_after_one(slowdowns: list[float], expected: float) -> None:
+@pytest.mark.parametrize(
+    ("slowdowns", "expected"), [([10.0] * 30 + [40.0, 35.0], 35.0), ([90.0] * 30 + [20.0], 20.0)]
+)
+def test_a_sudden_slowdown_counts_after_two_requests_and_a_recovery_after_one(
+    slowdowns: list[float], expected: float
+) -> None:
     assert after(slowdowns).slowdown == pytest.approx(expected)
 
 
@@ -79,7 +102,9 @@ def test_a_new_measurement_replaces_old_requests() -> None:
 
 
 @pytest.mark.parametrize("tier", TIERS)
-def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path, tier: Tier, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_stage_is_found_with_the_segments_of_the_tier(
+    digits_model: Path, tier: Tier, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = Engine(digits_model)
     manifest = engine.manifest
 
@@ -87,7 +112,11 @@ def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path,
         variant, start, stop, exit, _ = run.args
         assert (start, stop, exit) in manifest.list_segments(tier)
         run()
-        return number * manifest.sum_reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
+        return (
+            number
+            * manifest.sum_reference_s(variant, start, stop, exit)
+            * (12 if (variant, start) == ("int8", 1) else 3)
+        )
 
     monkeypatch.setattr("drlctl.runtime.inference.speed.timeit", time_stage)
     speed = measure_speed(engine)

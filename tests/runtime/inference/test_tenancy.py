@@ -11,7 +11,14 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, Quota, Refusal, TenancyConfig, TenantConfig, TokenBucket
+from drlctl.runtime.inference.tenancy import (
+    DEFAULT_TENANT,
+    Quota,
+    Refusal,
+    TenancyConfig,
+    TenantConfig,
+    TokenBucket,
+)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +65,9 @@ def test_default_is_one_tenant_with_all_the_room() -> None:
 
 
 def test_room_follows_weights_unless_it_is_given() -> None:
-    """Places in the queue are divided by weight, with at least one for each tenant, unless a tenant sets its own."""
+    """Places in the queue are divided by weight, with at least one for each tenant, unless a tenant
+    sets its own.
+    """
     tenants = (
         TenantConfig(name="a", weight=3),
         TenantConfig(name="b"),
@@ -85,7 +94,9 @@ def test_bucket_by_hand() -> None:
     st.floats(1, 10),
     st.lists(st.tuples(st.floats(0, 2), st.floats(0.01, 12)), max_size=60),
 )
-def test_bucket_never_passes_more_than_burst_and_rate(rate: float, burst: float, offers: list[tuple[float, float]]) -> None:
+def test_bucket_never_passes_more_than_burst_and_rate(
+    rate: float, burst: float, offers: list[tuple[float, float]]
+) -> None:
     """In any interval, at most burst + rate * duration passes."""
     bucket = TokenBucket(rate, burst)
     at_s, taken = 0.0, []
@@ -98,6 +109,7 @@ def test_bucket_never_passes_more_than_burst_and_rate(rate: float, burst: float,
             taken.append((at_s, amount))
         elif wait_s < math.inf:
             assert bucket.wait_s(amount, at_s + wait_s * (1 + 1e-9)) == 0.0
+
     for first, (start_s, _) in enumerate(taken):
         passed = 0.0
         for end_s, amount in taken[first:]:
@@ -107,7 +119,11 @@ def test_bucket_never_passes_more_than_burst_and_rate(rate: float, burst: float,
 
 def test_quota_asks_both_buckets() -> None:
     """The limits on requests and on compute time both apply."""
-    quota = Quota(TenantConfig(name="a", rate_s_per_s=0.5, burst_s=1.0, rate_requests_per_s=1.0, burst_requests=1.0))
+    quota = Quota(
+        TenantConfig(
+            name="a", rate_s_per_s=0.5, burst_s=1.0, rate_requests_per_s=1.0, burst_requests=1.0
+        )
+    )
     quota.take(1.0, 0.0)
     assert quota.wait_s(0.1, 0.0) == 1.0
     assert quota.wait_s(1.0, 0.0) == 2.0

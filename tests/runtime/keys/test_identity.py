@@ -6,17 +6,38 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed, insert_key, is_signed, split_address
+from drlctl.runtime.keys.identity import (
+    OwnKey,
+    derive_curve_key,
+    generate_seed,
+    insert_key,
+    is_signed,
+    split_address,
+)
 
 
 def test_both_forms_belong_together() -> None:
     """The X25519 key converted from the public key is that of the converted secret key."""
     for _ in range(50):
         own = OwnKey(generate_seed())
-        assert X25519PrivateKey.from_private_bytes(own.curve_secret).public_key().public_bytes_raw() == derive_curve_key(own.public)
+        assert X25519PrivateKey.from_private_bytes(
+            own.curve_secret
+        ).public_key().public_bytes_raw() == derive_curve_key(own.public)
 
 
-@pytest.mark.parametrize("key", ["", "12", "zz" * 32, "AB" * 32, "00" * 32, "01" + "00" * 31, "ec" + "ff" * 30 + "7f", "\n" + "ab" * 32])
+@pytest.mark.parametrize(
+    "key",
+    [
+        "",
+        "12",
+        "zz" * 32,
+        "AB" * 32,
+        "00" * 32,
+        "01" + "00" * 31,
+        "ec" + "ff" * 30 + "7f",
+        "\n" + "ab" * 32,
+    ],
+)
 def test_what_is_no_key_is_refused(key: str) -> None:
     """Also the points whose secret keys everybody knows."""
     with pytest.raises(InvalidConfig):

@@ -28,10 +28,18 @@ def test_a_running_process_notices_changes(folder: Path) -> None:
     ring = Keyring(folder)
     assert ring.find_holder(derive_curve_key(OTHER)) is None
     allow(folder, "edge", OTHER, ("peer",))
-    wait_until(lambda: ring.find_holder(derive_curve_key(OTHER)) is not None, "the key to be known", 10 * CHECK_S)
+    wait_until(
+        lambda: ring.find_holder(derive_curve_key(OTHER)) is not None,
+        "the key to be known",
+        10 * CHECK_S,
+    )
     assert ring.find_holder(derive_curve_key(OTHER)).roles == ("peer",)  # type: ignore[union-attr]
     revoke(folder, "edge")
-    wait_until(lambda: ring.find_holder(derive_curve_key(OTHER)) is None, "the key to be revoked", 10 * CHECK_S)
+    wait_until(
+        lambda: ring.find_holder(derive_curve_key(OTHER)) is None,
+        "the key to be revoked",
+        10 * CHECK_S,
+    )
 
 
 def test_the_own_key_may_do_everything(folder: Path) -> None:
@@ -46,7 +54,9 @@ def test_the_own_key_may_do_everything(folder: Path) -> None:
 def test_a_damaged_list_allows_nobody(folder: Path) -> None:
     """Whatever it contained."""
     allow(folder, "edge", OTHER, ("peer",))
-    (folder / "allowed.json").write_text((folder / "allowed.json").read_text().replace(OTHER, OTHER[:-1]))
+    (folder / "allowed.json").write_text(
+        (folder / "allowed.json").read_text().replace(OTHER, OTHER[:-1])
+    )
     assert Keyring(folder).find_holder(derive_curve_key(OTHER)) is None
 
 

@@ -11,7 +11,15 @@ import pytest
 from PIL import ExifTags, Image, ImageDraw
 
 from drlctl.runtime.errors import InvalidImage, OutOfMemory
-from drlctl.runtime.media.images import MAX_PIXELS, Frame, ImageFiles, ImageSpec, are_grey, read_header, read_image
+from drlctl.runtime.media.images import (
+    MAX_PIXELS,
+    Frame,
+    ImageFiles,
+    ImageSpec,
+    are_grey,
+    read_header,
+    read_image,
+)
 from drlctl.runtime.models.datasets import load_dataset
 
 ORIENTATION = 0x0112
@@ -25,7 +33,7 @@ STORED_AS = {
     7: Image.Transpose.TRANSVERSE,
     8: Image.Transpose.ROTATE_270,
 }
-"""EXIF orientation -> the rotation of the stored image.  Source: Exif 2.32, tag Orientation."""
+"""EXIF orientation -> the rotation of the stored image. Source: Exif 2.32, tag Orientation."""
 
 
 def exif(orientation: int) -> Image.Exif:
@@ -37,7 +45,9 @@ def exif(orientation: int) -> Image.Exif:
 @pytest.mark.slow
 @pytest.mark.parametrize("orientation", STORED_AS)
 @pytest.mark.parametrize("suffix", ["png", "tiff", "webp"])
-def test_images_stand_as_their_orientation_says(tmp_path: Path, suffix: str, orientation: int) -> None:
+def test_images_stand_as_their_orientation_says(
+    tmp_path: Path, suffix: str, orientation: int
+) -> None:
     """Images are rotated as their EXIF orientation says."""
     upright = Image.fromarray(np.arange(12 * 8 * 3, dtype=np.uint8).reshape(12, 8, 3))
     turn = STORED_AS[orientation]
@@ -53,7 +63,9 @@ def test_a_data_set_of_photographs_stands_upright(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
         for index in range(12):
-            upright.transpose(Image.Transpose.ROTATE_90).save(tmp_path / name / f"{index}.jpg", exif=exif(6), quality=95)
+            upright.transpose(Image.Transpose.ROTATE_90).save(
+                tmp_path / name / f"{index}.jpg", exif=exif(6), quality=95
+            )
     (image,) = load_dataset(tmp_path).splits["train"].images[0, 0]
     assert image[:7].min() > 250
     assert image[9:].max() < 5
@@ -80,12 +92,15 @@ def test_transparent_parts_are_white(tmp_path: Path, mode: str) -> None:
         if mode == "P":
             kept = opaque.convert("P")
         kept.save(tmp_path / "x.png", transparency=(7, 7, 7) if mode == "RGB" else 7)
+
     image = np.asarray(read_image(tmp_path / "x.png", "L"))
     assert (image[4:12, 4:12] == 0).all()
     assert image.sum() == 255 * (16 * 16 - 8 * 8)
 
 
-@pytest.mark.parametrize(("mode", "grey"), [("1", True), ("L", True), ("LA", True), ("RGB", False), ("RGBA", False)])
+@pytest.mark.parametrize(
+    ("mode", "grey"), [("1", True), ("L", True), ("LA", True), ("RGB", False), ("RGBA", False)]
+)
 def test_grey_images_are_known_by_their_headers(tmp_path: Path, mode: str, grey: bool) -> None:
     """Images count as grey only if none of them has colours."""
     for name, each in (("x", mode), ("y", "L")):
@@ -105,7 +120,9 @@ def test_deep_images_are_not_clipped(tmp_path: Path) -> None:
     """16-bit images keep their range of shades, and floating-point images are refused."""
     shades = np.tile(np.linspace(0, 65535, 64).astype(np.uint16), (64, 1))
     Image.fromarray(shades).save(tmp_path / "deep.png")
-    np.testing.assert_allclose(np.asarray(read_image(tmp_path / "deep.png", "L")).astype(int), shades // 256, atol=1)
+    np.testing.assert_allclose(
+        np.asarray(read_image(tmp_path / "deep.png", "L")).astype(int), shades // 256, atol=1
+    )
     Image.fromarray(shades.astype(np.float32)).save(tmp_path / "floats.tiff")
     with pytest.raises(InvalidImage, match="save it with 8 or 16 bits"):
         read_image(tmp_path / "floats.tiff", "L")
@@ -117,7 +134,9 @@ def test_deep_images_are_not_clipped(tmp_path: Path) -> None:
 def jpeg(width: int, height: int) -> bytes:
     """A horizontal ramp from black to white."""
     content = io.BytesIO()
-    Image.fromarray(np.tile(np.linspace(0, 255, width).astype(np.uint8), (height, 1))).save(content, "JPEG", quality=95)
+    Image.fromarray(np.tile(np.linspace(0, 255, width).astype(np.uint8), (height, 1))).save(
+        content, "JPEG", quality=95
+    )
     return content.getvalue()
 
 
@@ -143,8 +162,13 @@ def test_files_are_decoded_when_they_are_read() -> None:
         (ImageSpec(fit="pad"), (64, 32, 0, 0)),
     ],
 )
-def test_images_are_placed_as_computed_by_hand(spec: ImageSpec, placed: tuple[int, int, int, int]) -> None:
-    """The result is that of resizing the whole image of 200 x 100 pixels and pasting it there.  Its corners can be found again."""
+def test_images_are_placed_as_computed_by_hand(
+    spec: ImageSpec, placed: tuple[int, int, int, int]
+) -> None:
+    """The result is that of resizing the whole image of 200 x 100 pixels and pasting it there.
+
+    Its corners can be found again.
+    """
     image = Image.fromarray(np.random.default_rng(0).integers(0, 256, (100, 200, 3), np.uint8))
     frame = Frame(64, 64, spec)
     width, height, left, top = placed
@@ -157,34 +181,55 @@ def test_images_are_placed_as_computed_by_hand(spec: ImageSpec, placed: tuple[in
 
 
 def test_opencv_interpolates_between_neighbours_only() -> None:
-    """Of eight pixels, the two results lie between the second and third, and between the sixth and seventh."""
+    """Of eight pixels, the two results lie between the second and third, and between the sixth and
+    seventh.
+    """
     row = Image.fromarray(np.uint8([[255, 10, 20, 255, 255, 40, 61, 255]]))
-    assert np.asarray(Frame(1, 2, ImageSpec(fit="stretch", interpolation="opencv")).fit(row)).tolist() == [[15, 51]]
+    assert np.asarray(
+        Frame(1, 2, ImageSpec(fit="stretch", interpolation="opencv")).fit(row)
+    ).tolist() == [[15, 51]]
 
 
 @pytest.mark.parametrize(("size", "resized"), [((333, 500), (256, 384)), ((500, 333), (384, 256))])
-def test_a_crop_has_the_values_of_the_whole_resized_image(size: tuple[int, int], resized: tuple[int, int]) -> None:
+def test_a_crop_has_the_values_of_the_whole_resized_image(
+    size: tuple[int, int], resized: tuple[int, int]
+) -> None:
     image = Image.fromarray(np.random.default_rng(0).integers(0, 256, size[::-1], dtype=np.uint8))
     left, top = ((side - 224) // 2 for side in resized)
-    expected = image.resize(resized, Image.Resampling.BICUBIC).crop((left, top, left + 224, top + 224))
-    assert np.array_equal(Frame(224, 224, ImageSpec(resize=256, interpolation="bicubic")).fit(image), expected)
+    expected = image.resize(resized, Image.Resampling.BICUBIC).crop(
+        (left, top, left + 224, top + 224)
+    )
+    assert np.array_equal(
+        Frame(224, 224, ImageSpec(resize=256, interpolation="bicubic")).fit(image), expected
+    )
 
 
 def test_opencv_rounds_as_the_original() -> None:
     """The expected values are those of cv2.resize in OpenCV 5.1."""
     image = Image.fromarray((np.arange(77).reshape(7, 11) ** 2 % 256).astype(np.uint8))
     resized = Frame(3, 5, ImageSpec(fit="stretch", interpolation="opencv")).fit(image)
-    assert np.asarray(resized).tolist() == [[90, 130, 8, 68, 136], [105, 53, 164, 80, 160], [109, 85, 70, 82, 103]]
+    assert np.asarray(resized).tolist() == [
+        [90, 130, 8, 68, 136],
+        [105, 53, 164, 80, 160],
+        [109, 85, 70, 82, 103],
+    ]
 
 
 @pytest.mark.parametrize("fit", ["crop", "stretch", "letterbox", "pad"])
 @pytest.mark.parametrize("size", [(1, 5000), (5000, 1)])
-def test_a_thin_image_is_never_enlarged_beyond_the_frame(fit: Any, size: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_thin_image_is_never_enlarged_beyond_the_frame(
+    fit: Any, size: tuple[int, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Resized before the crop, it would have 250 million pixels."""
     sizes, resize = [], Image.Image.resize
-    monkeypatch.setattr(Image.Image, "resize", lambda image, to, *more: sizes.append(to) or resize(image, to, *more))
+    monkeypatch.setattr(
+        Image.Image, "resize", lambda image, to, *more: sizes.append(to) or resize(image, to, *more)
+    )
     Image.new("L", size).save(content := io.BytesIO(), "PNG")
-    assert read_image(content.getvalue(), "RGB", Frame(224, 224, ImageSpec(fit=fit))).size == (224, 224)
+    assert read_image(content.getvalue(), "RGB", Frame(224, 224, ImageSpec(fit=fit))).size == (
+        224,
+        224,
+    )
     assert max(map(max, sizes)) <= 224
 
 
@@ -201,7 +246,11 @@ def test_the_header_has_the_size_of_the_upright_image(kind: str) -> None:
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = 6
     Image.new("RGB", (40, 20)).save(content := io.BytesIO(), kind, exif=exif)
-    assert read_header(content.getvalue())[:2] == read_image(content.getvalue(), "RGB").size == (20, 40)
+    assert (
+        read_header(content.getvalue())[:2]
+        == read_image(content.getvalue(), "RGB").size
+        == (20, 40)
+    )
     letterboxed = read_image(content.getvalue(), "L", Frame(8, 8, ImageSpec(fit="letterbox")))
     assert np.asarray(letterboxed)[0].tolist() == [114, 114, 0, 0, 0, 0, 114, 114]
 
@@ -220,14 +269,21 @@ def encode(image: Image.Image, kind: str, **options: object) -> bytes:
 
 
 def test_a_tiny_file_cannot_take_a_gigabyte() -> None:
-    content = bytearray(encode(Image.new("RGBA", (8, 8), (255, 0, 0, 200)), "WEBP", lossless=True, method=0, quality=0))
-    content[21:25] = (7999 | 7999 << 14 | 1 << 28).to_bytes(4, "little")  # one colour takes no bits, so only the size changes
+    content = bytearray(
+        encode(
+            Image.new("RGBA", (8, 8), (255, 0, 0, 200)), "WEBP", lossless=True, method=0, quality=0
+        )
+    )
+    # One colour takes no bits, so only the size changes.
+    content[21:25] = (7999 | 7999 << 14 | 1 << 28).to_bytes(4, "little")
     with pytest.raises(InvalidImage, match="decompression bomb"):
         read_image(bytes(content), "RGB", Frame(32, 32))
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG"])
-def test_a_small_machine_reads_only_the_header_of_a_large_image(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_machine_reads_only_the_header_of_a_large_image(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     content = encode(Image.new("RGB", (2500, 2000)), kind)
     monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 50e6)
     monkeypatch.setattr(Image.core, "new", lambda *_: pytest.fail("pixels were allocated"))
@@ -248,7 +304,9 @@ def test_a_header_of_countless_parts_is_refused() -> None:
         read_header(content[:2] + b"\xff\xe1\0\2" * 20_000 + content[2:])
 
 
-def test_a_small_machine_refuses_a_tiff_of_countless_strips(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_machine_refuses_a_tiff_of_countless_strips(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     content = encode(Image.new("L", (1, 30_000)), "TIFF", tiffinfo={ExifTags.Base.RowsPerStrip: 1})
     assert read_header(content).height == 30_000
     monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 10e6)
@@ -257,8 +315,13 @@ def test_a_small_machine_refuses_a_tiff_of_countless_strips(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("beginning", [b"\xff\xd8\xff\xe0", b"\x89PNG"])
-def test_a_file_that_begins_like_jpeg_or_png_reaches_no_other_decoder(beginning: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_begins_like_jpeg_or_png_reaches_no_other_decoder(
+    beginning: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The signature of AVIF begins only at the fifth byte."""
-    monkeypatch.setattr("PIL.AvifImagePlugin.AvifImageFile._open", lambda _: pytest.fail("the native decoder has read it"))
+    monkeypatch.setattr(
+        "PIL.AvifImagePlugin.AvifImageFile._open",
+        lambda _: pytest.fail("the native decoder has read it"),
+    )
     with pytest.raises(InvalidImage):
         read_header(beginning + b"ftypavif" + bytes(32))

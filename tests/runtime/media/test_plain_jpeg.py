@@ -1,4 +1,6 @@
-"""The short way for plain JPEG files gives what Pillow's own gives, which reads every file that is named by its path."""
+"""The short way for plain JPEG files gives what Pillow's own gives, which reads every file that is
+named by its path.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ FRAME = Frame(16, 16)
 
 def jpeg(width: int = 40, height: int = 24, mode: str = "RGB", **options: Any) -> bytes:
     content = io.BytesIO()
-    Image.fromarray(np.random.default_rng(0).integers(0, 256, (height, width, 3), np.uint8)).convert(mode).save(content, "jpeg", **options)
+    Image.fromarray(
+        np.random.default_rng(0).integers(0, 256, (height, width, 3), np.uint8)
+    ).convert(mode).save(content, "jpeg", **options)
     return content.getvalue()
 
 
@@ -43,16 +47,23 @@ def turned() -> Image.Exif:
     ],
     ids=lambda value: "" if isinstance(value, bytes) else str(value),
 )
-def test_the_pixels_are_those_of_pillow(content: bytes, size: tuple[int, int] | None, tmp_path: Path) -> None:
+def test_the_pixels_are_those_of_pillow(
+    content: bytes, size: tuple[int, int] | None, tmp_path: Path
+) -> None:
     (file := tmp_path / "a.jpg").write_bytes(content)
     assert read_plain_size(content) == size
     assert read_header(content) == read_header(file)
-    assert read_image(memoryview(content), "RGB", FRAME).tobytes() == read_image(file, "RGB", FRAME).tobytes()
+    assert (
+        read_image(memoryview(content), "RGB", FRAME).tobytes()
+        == read_image(file, "RGB", FRAME).tobytes()
+    )
 
 
 @pytest.mark.slow
 @given(st.dictionaries(st.integers(0, 700), st.integers(0, 255), max_size=3), st.integers(0, 3000))
-def test_a_damaged_file_is_refused_or_has_the_size_that_pillow_reads(changes: dict[int, int], length: int) -> None:
+def test_a_damaged_file_is_refused_or_has_the_size_that_pillow_reads(
+    changes: dict[int, int], length: int
+) -> None:
     content = bytes(changes.get(index, byte) for index, byte in enumerate(jpeg()))[:length]
     try:
         image = read_image(content, "RGB", FRAME, max_pixels=100_000)

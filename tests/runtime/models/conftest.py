@@ -64,5 +64,7 @@ def _times_are_measured_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def _no_image_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A build collects no evidence for JPEG and WebP, which takes most of its time with many images."""
+    """A build collects no evidence for JPEG and WebP, which takes most of its time with many
+    images.
+    """
     monkeypatch.setattr(evidence, "IMAGE_CODECS", ())

@@ -27,7 +27,9 @@ class GraphWriter:
     def add(self, op_type: str, *inputs: str, **attributes: object) -> str:
         """Add any operator with one output."""
         output = f"t{len(self.nodes)}"
-        self.nodes.append(helper.make_node(op_type, inputs, [output], name=f"n{len(self.nodes)}", **attributes))
+        self.nodes.append(
+            helper.make_node(op_type, inputs, [output], name=f"n{len(self.nodes)}", **attributes)
+        )
         return output
 
     def weight(self, *shape: int) -> str:
@@ -50,11 +52,17 @@ class GraphWriter:
 
     def block(self, source: str) -> str:
         """Add relu(x + conv(relu(conv(x))))."""
-        return self.add("Relu", self.add("Add", source, self.conv(self.add("Relu", self.conv(source)))))
+        return self.add(
+            "Relu", self.add("Add", source, self.conv(self.add("Relu", self.conv(source))))
+        )
 
     def head(self, source: str, num_classes: int = 3) -> str:
         """Add global average pooling and a linear classifier."""
-        return self.add("Gemm", self.add("Flatten", self.add("GlobalAveragePool", source)), self.weight(self.channels, num_classes))
+        return self.add(
+            "Gemm",
+            self.add("Flatten", self.add("GlobalAveragePool", source)),
+            self.weight(self.channels, num_classes),
+        )
 
     def model(self, outputs: list[str], shape: tuple[int, ...] = SHAPE) -> onnx.ModelProto:
         """The model, with one float input "x" and inferred shapes."""
@@ -69,7 +77,9 @@ class GraphWriter:
         return onnx.shape_inference.infer_shapes(model, strict_mode=True)
 
 
-def chain_of_blocks(blocks: int, exits: tuple[int, ...] = (), *, seed: int = 0, channels: int = CHANNELS) -> onnx.ModelProto:
+def chain_of_blocks(
+    blocks: int, exits: tuple[int, ...] = (), *, seed: int = 0, channels: int = CHANNELS
+) -> onnx.ModelProto:
     """A stem, residual blocks, an exit after each block in `exits` (from 1), and a final exit."""
     writer = GraphWriter(seed, channels)
     at, outputs = writer.conv("x", in_channels=CHANNELS), []
@@ -92,14 +102,26 @@ def run_each(model: onnx.ModelProto, requests: Iterable[Sequence[np.ndarray]]) -
     """The first output for each request, joined along the batch axis."""
     session = open_trial_session(model)
     names = [value.name for value in session.get_inputs()]
-    return np.concatenate([session.run(None, dict(zip(names, tensors, strict=True)))[0] for tensors in requests])
+    return np.concatenate(
+        [session.run(None, dict(zip(names, tensors, strict=True)))[0] for tensors in requests]
+    )
 
 
-def assert_splits_transparently(graph: StagedGraph, inputs: list[np.ndarray], wholes: list[np.ndarray], rtol: float = 1e-5) -> None:
-    """Check at every cut and exit that tail(head(x)) is model(x), up to `rtol` of its largest value."""
+def assert_splits_transparently(
+    graph: StagedGraph, inputs: list[np.ndarray], wholes: list[np.ndarray], rtol: float = 1e-5
+) -> None:
+    """Check at every cut and exit that tail(head(x)) is model(x), up to `rtol` of its largest
+    value.
+    """
     for cut in range(graph.num_stages + 1):
         middle = run(graph.extract(0, cut, None), inputs) if cut else inputs
         for exit, (end, whole) in enumerate(zip(graph.exit_ends, wholes, strict=True)):
             if cut <= end:
                 (result,) = run(graph.extract(cut, end, exit), middle)
-                np.testing.assert_allclose(result, whole, rtol=0, atol=rtol * np.abs(whole).max(), err_msg=f"cut {cut}, exit {exit}")
+                np.testing.assert_allclose(
+                    result,
+                    whole,
+                    rtol=0,
+                    atol=rtol * np.abs(whole).max(),
+                    err_msg=f"cut {cut}, exit {exit}",
+                )

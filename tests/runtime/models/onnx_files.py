@@ -18,17 +18,24 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 
 EYE = np.eye(3, dtype=np.float32)
-COLOURS = "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"
+COLOURS = (
+    "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb ="
+    " Flatten(pooled)"
+)
 """The mean of each channel of the image `x`, as `rgb` [N, 3]."""
 PLAIN = {"mean": (0.0,), "std": (1.0,)}
 """Settings for values in 0..1."""
 
 
 def write(folder: Path, text: str, metadata: dict[str, str] | None = None, **weights: Any) -> Path:
-    """Write net.onnx.  `text`: its signature and body."""
-    model = onnx.parser.parse_model(f'<ir_version: 8, opset_import: ["": 17, "ai.onnx.ml": 2]> net {text}')
+    """Write net.onnx. `text`: its signature and body."""
+    model = onnx.parser.parse_model(
+        f'<ir_version: 8, opset_import: ["": 17, "ai.onnx.ml": 2]> net {text}'
+    )
     weights |= {"keep": EYE[:, :, None, None]} if COLOURS in text else {}
-    model.graph.initializer.extend(onnx.numpy_helper.from_array(np.asarray(values), name) for name, values in weights.items())
+    model.graph.initializer.extend(
+        onnx.numpy_helper.from_array(np.asarray(values), name) for name, values in weights.items()
+    )
     onnx.helper.set_model_props(model, metadata or {})
     onnx.save(model, folder / "net.onnx")
     return folder / "net.onnx"
@@ -50,22 +57,43 @@ def arrays(folder: Path, **content: Any) -> str:
 
 
 def add(file: Path, **options: Any) -> Engine:
-    """Add a file, by default without further variants.  `options`: fields of ModelOptions and of Settings."""
-    settings = Settings(**{name: options.pop(name) for name in Settings.__struct_fields__ if name in options})
-    return Engine(build_spec(add_spec(str(file), ModelOptions(settings=settings, **{"variants": ("fp32",)} | options)), file.parent))
+    """Add a file, by default without further variants.
+
+    `options`: fields of ModelOptions and of Settings.
+    """
+    settings = Settings(
+        **{name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
+    )
+    return Engine(
+        build_spec(
+            add_spec(
+                str(file), ModelOptions(settings=settings, **{"variants": ("fp32",)} | options)
+            ),
+            file.parent,
+        )
+    )
 
 
-def predictions(engine: Engine, inputs: Sequence[np.ndarray], variant: str = "fp32") -> list[list[np.ndarray]]:
+def predictions(
+    engine: Engine, inputs: Sequence[np.ndarray], variant: str = "fp32"
+) -> list[list[np.ndarray]]:
     """The outputs without a cut, and at each one."""
     end = engine.manifest.num_stages
     cuts = [inputs, *(engine.run(variant, 0, cut, None, inputs) for cut in range(1, end))]
     return [engine.run(variant, cut, end, 0, tensors) for cut, tensors in enumerate(cuts)]
 
 
-def assert_like_file(engine: Engine, file: Path, *inputs: np.ndarray, tolerance: float = 1e-5) -> None:
-    """At every cut, outputs have the names, types, shapes and values that they have in ONNX Runtime."""
+def assert_like_file(
+    engine: Engine, file: Path, *inputs: np.ndarray, tolerance: float = 1e-5
+) -> None:
+    """At every cut, outputs have the names, types, shapes and values that they have in ONNX
+    Runtime.
+    """
     session = ort.InferenceSession(file)
-    expected = session.run(None, {value.name: tensor for value, tensor in zip(session.get_inputs(), inputs, strict=True)})
+    expected = session.run(
+        None,
+        {value.name: tensor for value, tensor in zip(session.get_inputs(), inputs, strict=True)},
+    )
     assert engine.manifest.output_names == tuple(value.name for value in session.get_outputs())
     for outputs in predictions(engine, inputs):
         for found, wanted in zip(outputs, expected, strict=True):

@@ -66,7 +66,10 @@ class Embedder(Backbone):
 
 
 def unlabelled_images(folder: Path, num_images: int = 24) -> ModelOptions:
-    """Write images of coloured squares to a new folder.  Returns options to add a network with them, in fp32 and int8."""
+    """Write images of coloured squares to a new folder.
+
+    Returns options to add a network with them, in fp32 and int8.
+    """
     rng = np.random.default_rng(0)
     folder.mkdir()
     for number in range(num_images):

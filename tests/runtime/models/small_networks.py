@@ -30,13 +30,21 @@ class Skip(nn.Module):
 
 
 class Residual(nn.Module):
-    """A classifier of uint8 images: convolution, skip, convolution with stride 2, skip, linear layer."""
+    """A classifier of uint8 images: convolution, skip, convolution with stride 2, skip, linear
+    layer.
+    """
 
     def __init__(self, channels: int = 16, num_classes: int = 3) -> None:
         super().__init__()
-        self.stem = nn.Sequential(nn.Conv2d(1, channels, 3, padding=1, bias=False), nn.BatchNorm2d(channels), nn.ReLU())
+        self.stem = nn.Sequential(
+            nn.Conv2d(1, channels, 3, padding=1, bias=False), nn.BatchNorm2d(channels), nn.ReLU()
+        )
         self.first = Skip(channels)
-        self.down = nn.Sequential(nn.Conv2d(channels, 2 * channels, 3, 2, 1, bias=False), nn.BatchNorm2d(2 * channels), nn.ReLU())
+        self.down = nn.Sequential(
+            nn.Conv2d(channels, 2 * channels, 3, 2, 1, bias=False),
+            nn.BatchNorm2d(2 * channels),
+            nn.ReLU(),
+        )
         self.second = Skip(2 * channels)
         self.classify = nn.Linear(2 * channels, num_classes)
 
@@ -48,12 +56,21 @@ class Residual(nn.Module):
 
 
 def stripes(num: int, seed: int) -> Examples:
-    """Noisy images with horizontal, vertical or no stripes.  Mirroring and shifting keep the class."""
+    """Noisy images with horizontal, vertical or no stripes.
+
+    Mirroring and shifting keep the class.
+    """
     rng = np.random.default_rng(seed)
     labels = np.arange(num, dtype=np.int64) % 3
     wave = np.where(np.arange(SIDE) % 4 < 2, 1.0, 0.0)
-    patterns = np.stack([np.tile(wave[:, None], (1, SIDE)), np.tile(wave, (SIDE, 1)), np.full((SIDE, SIDE), 0.5)])
-    images = (40 + 120 * patterns[labels] + rng.normal(0, 20, (num, SIDE, SIDE))).clip(0, 255).astype(np.uint8)
+    patterns = np.stack(
+        [np.tile(wave[:, None], (1, SIDE)), np.tile(wave, (SIDE, 1)), np.full((SIDE, SIDE), 0.5)]
+    )
+    images = (
+        (40 + 120 * patterns[labels] + rng.normal(0, 20, (num, SIDE, SIDE)))
+        .clip(0, 255)
+        .astype(np.uint8)
+    )
     return Examples(images=images[:, None, None], labels=labels)
 
 

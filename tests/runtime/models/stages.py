@@ -13,7 +13,10 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 
 def stage(
-    model: onnx.ModelProto, after: Sequence[str] = (), max_stages: int = MAX_STAGES, examples: Sequence[np.ndarray] = ()
+    model: onnx.ModelProto,
+    after: Sequence[str] = (),
+    max_stages: int = MAX_STAGES,
+    examples: Sequence[np.ndarray] = (),
 ) -> StagedGraph:
     """The graph with the cuts that `find_stages` chooses."""
     return stage_at(model, find_stages(model, after, max_stages, examples)[1])

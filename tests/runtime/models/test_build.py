@@ -28,7 +28,13 @@ HEAVY = ("torch", "onnx", "onnxscript", "sklearn")
 
 def run_python(code: str, *arguments: str) -> str:
     """Output of a new Python process."""
-    return subprocess.run([sys.executable, "-c", code, *arguments], check=True, capture_output=True, text=True, timeout=60).stdout
+    return subprocess.run(
+        [sys.executable, "-c", code, *arguments],
+        check=True,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    ).stdout
 
 
 def test_cache_hit_needs_no_torch(digits_model: Path) -> None:
@@ -48,7 +54,9 @@ print([name for name in {HEAVY!r} if name in sys.modules])
     assert run_python(code).strip() == "[]"
 
 
-def test_second_call_finds_the_first_build(tiny_spec: ModelSpec, tiny_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_call_finds_the_first_build(
+    tiny_spec: ModelSpec, tiny_cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A built model is not built again."""
     monkeypatch.setenv("DRLCTL_CACHE", str(tiny_cache))
     phases: list[str] = []
@@ -58,9 +66,15 @@ def test_second_call_finds_the_first_build(tiny_spec: ModelSpec, tiny_cache: Pat
 
 
 @pytest.mark.parametrize("changed", ["ZOO_VERSION", "SOFTWARE_VERSION", "ZOO"])
-def test_a_stale_build_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, changed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stale_build_is_not_taken(
+    tiny_spec: ModelSpec, tiny_cache: Path, changed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DRLCTL_CACHE", str(tiny_cache))
-    later = {"ZOO_VERSION": ZOO_VERSION + 1, "SOFTWARE_VERSION": "99.0", "ZOO": {"tiny": msgspec.structs.replace(tiny_spec, max_stages=3)}}
+    later = {
+        "ZOO_VERSION": ZOO_VERSION + 1,
+        "SOFTWARE_VERSION": "99.0",
+        "ZOO": {"tiny": msgspec.structs.replace(tiny_spec, max_stages=3)},
+    }
     assert find_model("tiny") is not None
     monkeypatch.setattr(f"drlctl.runtime.models.build.{changed}", later[changed])
     assert find_model("tiny") is None
@@ -71,7 +85,9 @@ def test_the_cached_digits_have_the_network_and_data_of_this_code(digits_model: 
     spec = ZOO["digits-cnn"]
     classes, splits = examples_of(spec)
     np.testing.assert_array_equal(load_examples(digits_model, "test").images, splits["test"].images)
-    network = load_or_train_network(spec, len(classes), splits["train"], digits_model / TRAINED_NAME, lambda _: None)
+    network = load_or_train_network(
+        spec, len(classes), splits["train"], digits_model / TRAINED_NAME, lambda _: None
+    )
     inputs = splits["test"].inputs(0)
     engine = Engine(digits_model)
     for exit, expected in enumerate(wrap_torch_module(network)(inputs).values()):
@@ -81,7 +97,9 @@ def test_the_cached_digits_have_the_network_and_data_of_this_code(digits_model: 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_own_cache")
-def test_interrupted_rebuild_of_a_torn_directory(tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path) -> None:
+def test_interrupted_rebuild_of_a_torn_directory(
+    tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path
+) -> None:
     """An incomplete model is built again, and an interrupted build leaves nothing behind."""
     shutil.copytree(tiny_cache, tmp_path, dirs_exist_ok=True)
     directory = ensure_model(tiny_spec.name)
@@ -103,7 +121,9 @@ def test_interrupted_rebuild_of_a_torn_directory(tiny_spec: ModelSpec, tiny_cach
 
 
 @pytest.mark.usefixtures("_own_cache")
-def test_directory_without_examples_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path) -> None:
+def test_directory_without_examples_is_not_taken(
+    tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path
+) -> None:
     """A model without its examples is built again."""
     shutil.copytree(tiny_cache, tmp_path, dirs_exist_ok=True)
     (ensure_model(tiny_spec.name) / EXAMPLES_NAME).unlink()
@@ -117,12 +137,18 @@ def test_directory_without_examples_is_not_taken(tiny_spec: ModelSpec, tiny_cach
 
 @pytest.mark.parametrize("torn", ["fp32/weights.safetensors", "fp32/0-1.onnx", EXAMPLES_NAME])
 @pytest.mark.usefixtures("_own_cache")
-def test_a_torn_directory_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path, torn: str) -> None:
+def test_a_torn_directory_is_not_taken(
+    tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path, torn: str
+) -> None:
     """A model with a truncated file counts as missing."""
     shutil.copytree(tiny_cache, tmp_path, dirs_exist_ok=True)
     directory = find_model(tiny_spec.name)
     assert directory is not None
-    path = next(path for path in (directory / torn, *sorted(directory.glob("fp32/*.onnx"))) if path.is_file())
+    path = next(
+        path
+        for path in (directory / torn, *sorted(directory.glob("fp32/*.onnx")))
+        if path.is_file()
+    )
     path.write_bytes(path.read_bytes()[:-30])
     assert find_model(tiny_spec.name) is None
 
@@ -135,7 +161,11 @@ def test_concurrent_callers_share_one_build(tiny_spec: ModelSpec) -> None:
     found: list[Path] = []
 
     def call() -> None:
-        found.append(ensure_model(tiny_spec.name, lambda phase, share: finished.append(phase) if share == 1 else None))
+        found.append(
+            ensure_model(
+                tiny_spec.name, lambda phase, share: finished.append(phase) if share == 1 else None
+            )
+        )
 
     threads = [threading.Thread(target=call) for _ in range(3)]
     for thread in threads:
@@ -148,7 +178,9 @@ def test_concurrent_callers_share_one_build(tiny_spec: ModelSpec) -> None:
 
 
 @pytest.mark.usefixtures("_own_cache")
-def test_dataset_that_does_not_exist_is_refused(tiny_spec: ModelSpec, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dataset_that_does_not_exist_is_refused(
+    tiny_spec: ModelSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An unknown data set is refused."""
     monkeypatch.setitem(ZOO, "tiny", msgspec.structs.replace(tiny_spec, dataset="letters"))
     with pytest.raises(InvalidDataset, match="no data set 'letters'"):
@@ -174,5 +206,7 @@ try:
 except Exception as exc:
     print(type(exc).__name__, exc)
 """
-    assert run_python(code, str(tmp_path)).startswith("MissingExtra building digits-cnn needs the extra train: ")
+    assert run_python(code, str(tmp_path)).startswith(
+        "MissingExtra building digits-cnn needs the extra train: "
+    )
     assert issubclass(MissingExtra, DrlctlError)

@@ -22,8 +22,12 @@ def engine(digits_model: Path) -> Engine:
     return Engine(digits_model)
 
 
-def run_chain(engine: Engine, variant: str, bounds: tuple[int, ...], exit: int, image: np.ndarray) -> np.ndarray:
-    """Logits of the segments [bounds[k], bounds[k+1]) in sequence, without empty ones, the last with the exit's head."""
+def run_chain(
+    engine: Engine, variant: str, bounds: tuple[int, ...], exit: int, image: np.ndarray
+) -> np.ndarray:
+    """Logits of the segments [bounds[k], bounds[k+1]) in sequence, without empty ones, the last
+    with the exit's head.
+    """
     tensors = [image]
     segments = [(start, stop) for start, stop in pairwise(bounds) if stop > start]
     for start, stop in segments[:-1]:
@@ -43,7 +47,13 @@ def test_split_is_transparent(engine: Engine, digits_model: Path, variant: str, 
             if variant == "int8":
                 np.testing.assert_array_equal(parts, whole, err_msg=f"cuts {p}, {q}")
             else:
-                np.testing.assert_allclose(parts, whole, rtol=1e-5, atol=1e-5 * np.abs(whole).max(), err_msg=f"cuts {p}, {q}")
+                np.testing.assert_allclose(
+                    parts,
+                    whole,
+                    rtol=1e-5,
+                    atol=1e-5 * np.abs(whole).max(),
+                    err_msg=f"cuts {p}, {q}",
+                )
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -53,23 +63,31 @@ def test_head_alone_completes_a_body(engine: Engine, digits_model: Path, variant
     for exit, end in enumerate(EXIT_ENDS):
         tensors = engine.run(variant, 0, end, None, [image])
         (logits,) = engine.run(variant, end, end, exit, tensors)
-        np.testing.assert_allclose(logits, engine.run(variant, 0, end, exit, [image])[0], rtol=1e-5, atol=1e-4)
+        np.testing.assert_allclose(
+            logits, engine.run(variant, 0, end, exit, [image])[0], rtol=1e-5, atol=1e-4
+        )
 
 
 def test_every_segment_exists(engine: Engine) -> None:
     """Both variants have all segments, with and without exits."""
     stages = range(EXIT_ENDS[-1] + 1)
     keys = {name_segment(i, j, None) for j in stages for i in range(j)}
-    keys |= {name_segment(i, end, exit) for exit, end in enumerate(EXIT_ENDS) for i in range(end + 1)}
+    keys |= {
+        name_segment(i, end, exit) for exit, end in enumerate(EXIT_ENDS) for i in range(end + 1)
+    }
     assert engine.manifest.exit_ends == EXIT_ENDS
-    assert {name: set(info.segments) for name, info in engine.manifest.variants.items()} == dict.fromkeys(VARIANTS, keys)
+    assert {
+        name: set(info.segments) for name, info in engine.manifest.variants.items()
+    } == dict.fromkeys(VARIANTS, keys)
 
 
 def test_cut_sizes(engine: Engine) -> None:
     """Both variants have the same raw input, and int8 activations have a quarter of fp32's bytes."""
     fp32, int8 = (engine.manifest.variants[name] for name in VARIANTS)
     assert fp32.count_cut_bytes(0) == int8.count_cut_bytes(0) == 4096
-    assert [4 * int8.count_cut_bytes(cut) for cut in range(1, 8)] == [fp32.count_cut_bytes(cut) for cut in range(1, 8)]
+    assert [4 * int8.count_cut_bytes(cut) for cut in range(1, 8)] == [
+        fp32.count_cut_bytes(cut) for cut in range(1, 8)
+    ]
     assert int8.size_bytes < fp32.size_bytes / 2
 
 
@@ -85,11 +103,18 @@ def test_later_exits_are_better(engine: Engine, variant: str) -> None:
 
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", ["validation", "test"])
-def test_recorded_answers_are_the_engines(engine: Engine, digits_model: Path, variant: str, split: str) -> None:
+def test_recorded_answers_are_the_engines(
+    engine: Engine, digits_model: Path, variant: str, split: str
+) -> None:
     """Recorded predictions equal the engine's, and their mean is the manifest's accuracy."""
-    examples, correct = load_examples(digits_model, split), load_exit_results(digits_model, split, variant).correct
+    examples, correct = (
+        load_examples(digits_model, split),
+        load_exit_results(digits_model, split, variant).correct,
+    )
     assert correct.shape == (len(EXIT_ENDS), len(examples.labels))
-    np.testing.assert_allclose(correct.mean(axis=1), engine.manifest.variants[variant].accuracy[split])
+    np.testing.assert_allclose(
+        correct.mean(axis=1), engine.manifest.variants[variant].accuracy[split]
+    )
     for index in range(0, len(examples.labels), 20):
         for exit, end in enumerate(EXIT_ENDS):
             (logits,) = engine.run(variant, 0, end, exit, [examples.images[index]])

@@ -40,7 +40,9 @@ class Colours(nn.Module):
 
     def __init__(self, num_outputs: int = 3) -> None:
         super().__init__()
-        self.layers = nn.Sequential(*(layer for _ in range(3) for layer in (nn.Conv2d(3, 3, 1), nn.ReLU())))
+        self.layers = nn.Sequential(
+            *(layer for _ in range(3) for layer in (nn.Conv2d(3, 3, 1), nn.ReLU()))
+        )
         self.last = nn.Linear(3, num_outputs)
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
@@ -50,7 +52,10 @@ class Colours(nn.Module):
 
 
 def reading(channels: list[list[float]], path: Path) -> Colours:
-    """The network whose logits are these sums of the mean red, green and blue.  Its state dict is saved at `path`."""
+    """The network whose logits are these sums of the mean red, green and blue.
+
+    Its state dict is saved at `path`.
+    """
     network = Colours(len(channels))
     state = {name: torch.zeros_like(value) for name, value in network.state_dict().items()}
     state |= {f"layers.{number}.weight": torch.eye(3).reshape(3, 3, 1, 1) for number in (0, 2, 4)}
@@ -62,7 +67,7 @@ def reading(channels: list[list[float]], path: Path) -> Colours:
 
 @pytest.fixture
 def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Noisy images in one folder per colour.  Models are added to an empty registry."""
+    """Noisy images in one folder per colour. Models are added to an empty registry."""
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     rng = np.random.default_rng(0)
@@ -70,7 +75,9 @@ def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         folder = tmp_path / "images" / name
         folder.mkdir(parents=True)
         for number in range(30):
-            Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, (8, 8, 3)), 0, 255))).save(folder / f"{number}.png")
+            Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, (8, 8, 3)), 0, 255))).save(
+                folder / f"{number}.png"
+            )
     return tmp_path / "images"
 
 
@@ -78,21 +85,36 @@ def assert_predictions_like(network: nn.Module, folder: Path) -> None:
     """The last exit of the built model gives the logits of plain PyTorch."""
     manifest = load_manifest(folder)
     image = load_examples(folder, "test").inputs(0)[0]
-    (served,) = Engine(folder).run("fp32", 0, manifest.num_stages, len(manifest.exit_ends) - 1, [image])
+    (served,) = Engine(folder).run(
+        "fp32", 0, manifest.num_stages, len(manifest.exit_ends) - 1, [image]
+    )
     with torch.no_grad():
         np.testing.assert_allclose(served, network(torch.tensor(image) / 255).numpy(), atol=1e-5)
 
 
 @pytest.mark.long
 def test_an_added_model_gets_other_classes(images: Path, tmp_path: Path) -> None:
-    """The version has the job's classes and answers like its network.  The name points to it only once it is registered."""
+    """The version has the job's classes and answers like its network.
+
+    The name points to it only once it is registered.
+    """
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
-    options = ModelOptions(data=str(images), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN, variants=("fp32",))
+    options = ModelOptions(
+        data=str(images),
+        weights=str(tmp_path / "old.safetensors"),
+        shape=SHAPE,
+        settings=PLAIN,
+        variants=("fp32",),
+    )
     old = build_own(add_spec(FACTORY, options))
     network = reading([[0, 1, 1], [1, 0, 0.0]], tmp_path / "new.safetensors")
     version = build_version("Colours", tmp_path / "new.safetensors", ("cold", "warm"))
     manifest = load_manifest(version.folder)
-    assert (manifest.model, manifest.classes, manifest.own_outputs[0].shape) == ("Colours", ("cold", "warm"), (1, 2))
+    assert (manifest.model, manifest.classes, manifest.own_outputs[0].shape) == (
+        "Colours",
+        ("cold", "warm"),
+        (1, 2),
+    )
     assert AGREEMENT in manifest.notes
     assert_predictions_like(network, version.folder)
     assert ensure_model("Colours") == old
@@ -102,7 +124,10 @@ def test_an_added_model_gets_other_classes(images: Path, tmp_path: Path) -> None
 
 @pytest.mark.long
 def test_a_built_model_keeps_its_exits_and_variants(images: Path, tmp_path: Path) -> None:
-    """The job's weights are served unchanged.  The added exit and the robust variant learn the job's numbers of the classes."""
+    """The job's weights are served unchanged.
+
+    The added exit and the robust variant learn the job's numbers of the classes.
+    """
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
     options = ModelOptions(
         name="built", data=str(images), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN,
@@ -111,7 +136,9 @@ def test_a_built_model_keeps_its_exits_and_variants(images: Path, tmp_path: Path
     spec = make_spec(FACTORY, options)
     register(replace(spec, fit=replace(spec.fit, new_layers_factor=200.0)))
     network = reading([[9, 0, 0], [0, 0, 0], [0, 0, 9], [0, 9, 0.0]], tmp_path / "new.safetensors")
-    version = build_version("built", tmp_path / "new.safetensors", ("red", "black", "blue", "green"))
+    version = build_version(
+        "built", tmp_path / "new.safetensors", ("red", "black", "blue", "green")
+    )
     manifest = load_manifest(version.folder)
     assert (len(manifest.exit_ends), set(manifest.variants)) == (2, {"fp32", "robust"})
     assert AGREEMENT not in manifest.notes
@@ -129,11 +156,15 @@ def test_labels_follow_the_names_of_their_classes() -> None:
 
 
 def test_only_layers_of_logits_are_resized() -> None:
-    """The state dict of a network with other classes loads, and one with another hidden layer still fails."""
+    """The state dict of a network with other classes loads, and one with another hidden layer still
+    fails.
+    """
 
     def network(num_hidden: int, num_classes: int) -> nn.Module:
         with use_seed(0):
-            return nn.Sequential(nn.Linear(4, num_hidden), nn.Linear(num_hidden, num_classes, bias=False))
+            return nn.Sequential(
+                nn.Linear(4, num_hidden), nn.Linear(num_hidden, num_classes, bias=False)
+            )
 
     resized = network(8, 10)
     resize_heads(resized, network(8, 5).state_dict(), 5)
@@ -145,6 +176,11 @@ def test_only_layers_of_logits_are_resized() -> None:
 
 def test_an_onnx_file_takes_no_weights() -> None:
     """The error says how to add the network instead."""
-    spec = ModelSpec(name="file", graph="file.onnx", input=TensorSpec(shape=SHAPE, dtype="float32"), variants=("fp32",))
+    spec = ModelSpec(
+        name="file",
+        graph="file.onnx",
+        input=TensorSpec(shape=SHAPE, dtype="float32"),
+        variants=("fp32",),
+    )
     with pytest.raises(InvalidModel, match="add its PyTorch network"):
         make_fitted_spec(spec, Path("new.safetensors"), ("a", "b"))

@@ -43,7 +43,9 @@ def test_names_are_not_paths(name: str) -> None:
         ModelSpec(**(msgspec.structs.asdict(OWN) | {"name": name}))
 
 
-@pytest.mark.parametrize("data", [b"", b"{}", b"\xff", msgspec.json.encode({"spec": OWN}).replace(b"fp32", b"fp99")])
+@pytest.mark.parametrize(
+    "data", [b"", b"{}", b"\xff", msgspec.json.encode({"spec": OWN}).replace(b"fp32", b"fp99")]
+)
 def test_corrupt_file_is_one_clear_error(data: bytes, tmp_path: Path) -> None:
     """The error for a corrupt specification names the fix."""
     register(OWN)

@@ -32,10 +32,21 @@ def test_an_endless_computation_frees_the_only_worker_at_its_deadline(tmp_path: 
     """The endless input is also large, which gives it other run options."""
     file = write(tmp_path, COUNTER, yes=np.bool_(True), start=np.zeros((1, 2), np.float32))
     examples = arrays(tmp_path, x=np.arange(8).reshape(4, 2))
-    directory = build_spec(add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path)
+    directory = build_spec(
+        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path
+    )
     end = load_manifest(directory).num_stages
-    topology = Topology(telemetry_period_s=0.05, peer_timeout_s=5.0, device=TierConfig(cores=1), edge=TierConfig(cores=1))
-    with launch_nodes(topology, directory) as nodes, Context() as context, Session(context, nodes.device_address) as session:
+    topology = Topology(
+        telemetry_period_s=0.05,
+        peer_timeout_s=5.0,
+        device=TierConfig(cores=1),
+        edge=TierConfig(cores=1),
+    )
+    with (
+        launch_nodes(topology, directory) as nodes,
+        Context() as context,
+        Session(context, nodes.device_address) as session,
+    ):
         wait_for_all_tiers(session)
         for tier, cuts in enumerate([(end, end), (0, end)]):
             decision = Decision(model="net", variant="fp32", cuts=cuts, exit=0)

@@ -33,14 +33,20 @@ def generator(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Folder of a small generator with 8 inputs and a 16x16 image as output."""
     arguments = {"channels": 1, "size": 16, "latent": 8, "width": 0.25}
     taken = TensorSpec(shape=(1, 8), dtype="float32")
-    spec = msgspec.structs.replace(ZOO["generator"], name="painter", arguments=arguments, input=taken, max_stages=3)
+    spec = msgspec.structs.replace(
+        ZOO["generator"], name="painter", arguments=arguments, input=taken, max_stages=3
+    )
     return build_spec(spec, tmp_path_factory.mktemp("cache"))
 
 
 @pytest.fixture(scope="module")
 def session(generator: Path) -> Iterator[Session]:
     topology = Topology(telemetry_period_s=0.05, edge=TierConfig(cache=CacheConfig()))
-    with launch_nodes(topology, generator) as nodes, Context() as context, Session(context, nodes.device_address) as session:
+    with (
+        launch_nodes(topology, generator) as nodes,
+        Context() as context,
+        Session(context, nodes.device_address) as session,
+    ):
         wait_for_all_tiers(session)
         yield session
 
@@ -80,7 +86,11 @@ def test_the_image_comes_back_whole(session: Session, painted: np.ndarray, end: 
     assert end > 1
     for cuts in itertools.combinations_with_replacement(range(end + 1), 2):
         outcome, (image,) = session.infer_tensors("painter", [LATENT], 5.0, whole(cuts), fresh=True)
-        assert (outcome.status, outcome.prediction, outcome.decision) == ("ok", None, whole(cuts)), outcome.message
+        assert (outcome.status, outcome.prediction, outcome.decision) == (
+            "ok",
+            None,
+            whole(cuts),
+        ), outcome.message
         assert image.dtype == painted.dtype
         np.testing.assert_allclose(image, painted, rtol=0, atol=1e-5)
 
@@ -97,7 +107,9 @@ def test_only_whoever_asks_is_sent_the_image(session: Session, end: int) -> None
     """The image is sent only if the client asks for it, and failed requests have none."""
     outcome, outputs = session.infer_tensors("painter", [LATENT[:, :4]], 5.0, whole((end, end)))
     assert (outcome.status, outputs) == ("bad_input", [])
-    session.send(Submit(request_id=7, model="painter", deadline_s=5.0, decision=whole((end, end))), LATENT)
+    session.send(
+        Submit(request_id=7, model="painter", deadline_s=5.0, decision=whole((end, end))), LATENT
+    )
     received = session.receive(5.0)
     assert received is not None
     assert isinstance(received[0], Outcome)

@@ -72,7 +72,10 @@ def test_without_a_controller_the_fallback_serves(session: Session, images: np.n
 
 def test_reuse_is_off_by_default(session: Session, images: np.ndarray) -> None:
     """By default, there are neither caches nor filters."""
-    outcomes = [session.infer("digits-cnn", images[0], 5.0, decision((7, 7)), stream="door") for _ in range(2)]
+    outcomes = [
+        session.infer("digits-cnn", images[0], 5.0, decision((7, 7)), stream="door")
+        for _ in range(2)
+    ]
     assert [(outcome.status, outcome.reused) for outcome in outcomes] == [("ok", "no")] * 2
     assert {outcome.breakdown.reuse_s for outcome in outcomes} == {(0.0, 0.0, 0.0)}
     assert not [name for name in session.status().counters if name.startswith(("cache", "filter"))]
@@ -90,7 +93,13 @@ def test_reuse_is_off_by_default(session: Session, images: np.ndarray) -> None:
     ],
 )
 def test_bad_input_is_one_clear_error_and_the_node_goes_on(
-    session: Session, images: np.ndarray, model: str, shape: tuple[int, ...], dtype: str, given: Decision | None, words: str
+    session: Session,
+    images: np.ndarray,
+    model: str,
+    shape: tuple[int, ...],
+    dtype: str,
+    given: Decision | None,
+    words: str,
 ) -> None:
     """An invalid request fails with `bad_input`, and the next one is served."""
     outcome = session.infer(model, np.zeros(shape, dtype), 2.0, given)
@@ -99,7 +108,9 @@ def test_bad_input_is_one_clear_error_and_the_node_goes_on(
     assert session.infer("digits-cnn", images[0], 5.0, decision((0, 7))).status == "ok"
 
 
-def test_nan_activations_are_refused(nodes: RunningNodes, context: Context, digits_model: Path) -> None:
+def test_nan_activations_are_refused(
+    nodes: RunningNodes, context: Context, digits_model: Path
+) -> None:
     """Activations with NaN fail with `bad_input`, and the edge continues to serve."""
     engine = Engine(digits_model)
     (spec,) = engine.manifest.variants["fp32"].cuts[3]
@@ -128,11 +139,24 @@ GOOD_HEADER = bytes(to_frames(Submit(request_id=1, model="digits-cnn", deadline_
         [b"drl4" + bytes(200_000)],
         [GOOD_HEADER.replace(b"digits-cnn", b"\xff\xfe\xfd\xfc\xfb\xff\xfe\xfd\xfc\xfb")],
     ],
-    ids=["empty", "garbage", "truncated", "extra-frame", "many-frames", "oversized-header", "bad-utf8"],
+    ids=[
+        "empty",
+        "garbage",
+        "truncated",
+        "extra-frame",
+        "many-frames",
+        "oversized-header",
+        "bad-utf8",
+    ],
 )
 @pytest.mark.parametrize("tier", ["device", "edge", "cloud"])
 def test_bytes_that_are_no_message_do_no_harm(
-    nodes: RunningNodes, context: Context, session: Session, images: np.ndarray, tier: str, frames: list[bytes]
+    nodes: RunningNodes,
+    context: Context,
+    session: Session,
+    images: np.ndarray,
+    tier: str,
+    frames: list[bytes],
 ) -> None:
     """Each tier counts malformed messages and continues to serve."""
     raw = zmq.Context()
@@ -142,39 +166,67 @@ def test_bytes_that_are_no_message_do_no_harm(
             socket.linger = 1000
             socket.connect(nodes.addresses[tier])  # type: ignore[index]
             socket.send_multipart(frames)
-            wait_until(lambda: target.status().counters.get("malformed", 0) == before + 1, "the message to be counted")
+            wait_until(
+                lambda: target.status().counters.get("malformed", 0) == before + 1,
+                "the message to be counted",
+            )
+
     raw.term()
     assert session.infer("digits-cnn", images[0], 5.0, decision((2, 5))).status == "ok"
 
 
 def test_a_deadline_too_short_is_told(session: Session, images: np.ndarray) -> None:
-    """A request that cannot meet its deadline fails.  tests/runtime/faults checks in virtual time when it does."""
+    """A request that cannot meet its deadline fails. tests/runtime/faults checks in virtual time
+    when it does.
+    """
     outcome = session.infer("digits-cnn", images[0], 1e-4, decision((2, 5)))
     assert outcome.status == "deadline"
 
 
-def test_a_frozen_edge_fails_requests_and_heals(nodes: RunningNodes, session: Session, images: np.ndarray) -> None:
-    """While the edge is stopped, requests that need it fail without waiting for their deadline; afterwards they succeed again."""
+def test_a_frozen_edge_fails_requests_and_heals(
+    nodes: RunningNodes, session: Session, images: np.ndarray
+) -> None:
+    """While the edge is stopped, requests that need it fail without waiting for their deadline;
+    afterwards they succeed again.
+    """
     edge = nodes.processes["edge"]
     edge.signal(signal.SIGSTOP)
     try:
-        assert session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
+        assert (
+            session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
+        )
         assert session.infer("digits-cnn", images[0], 5.0, decision((7, 7))).status == "ok"
         wait_until(lambda: len(session.status().telemetry) == 1, "the device to notice")
-        assert session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
+        assert (
+            session.infer("digits-cnn", images[0], WAIT_S, decision((0, 7))).status == "peer_lost"
+        )
     finally:
         edge.signal(signal.SIGCONT)
-    wait_until(lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok", "the edge to serve again")
+
+    wait_until(
+        lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok",
+        "the edge to serve again",
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("victim", ["edge", "cloud"])
-def test_a_killed_node_leaves_the_rest_serving(nodes: RunningNodes, session: Session, images: np.ndarray, victim: str) -> None:
+def test_a_killed_node_leaves_the_rest_serving(
+    nodes: RunningNodes, session: Session, images: np.ndarray, victim: str
+) -> None:
     """After a node was killed, all requests end, and those that do not need it succeed."""
     process = nodes.processes[victim]
     try:
         for request_id in range(20):
-            session.send(Submit(request_id=request_id, model="digits-cnn", deadline_s=2.0, decision=decision((2, 5))), images[request_id])
+            session.send(
+                Submit(
+                    request_id=request_id,
+                    model="digits-cnn",
+                    deadline_s=2.0,
+                    decision=decision((2, 5)),
+                ),
+                images[request_id],
+            )
             if request_id == 10:
                 os.kill(process.pid, signal.SIGKILL)
         answered = set()
@@ -192,12 +244,19 @@ def test_a_killed_node_leaves_the_rest_serving(nodes: RunningNodes, session: Ses
             nodes.check()
     finally:
         nodes.restart(victim)
-    wait_until(lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok", "all tiers to serve again")
+
+    wait_until(
+        lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok",
+        "all tiers to serve again",
+    )
 
 
 def test_nobody_there_is_peer_lost(context: Context) -> None:
     """An address without a node raises PeerLost in time."""
-    with Session(context, "tcp://127.0.0.1:9") as nobody, pytest.raises(PeerLost, match="is the node running"):
+    with (
+        Session(context, "tcp://127.0.0.1:9") as nobody,
+        pytest.raises(PeerLost, match="is the node running"),
+    ):
         nobody.status(timeout_s=0.2)
 
 
@@ -229,7 +288,11 @@ def test_a_node_that_cannot_start_is_one_clear_error(tmp_path: Path) -> None:
 def test_a_node_told_to_stop_exits_cleanly(digits_model: Path) -> None:
     """SIGTERM and SIGINT end a node with exit code 0."""
     with launch_nodes(TOPOLOGY, digits_model) as running:
-        for tier, number in (("device", signal.SIGTERM), ("edge", signal.SIGINT), ("cloud", signal.SIGTERM)):
+        for tier, number in (
+            ("device", signal.SIGTERM),
+            ("edge", signal.SIGINT),
+            ("cloud", signal.SIGTERM),
+        ):
             process = running.processes[tier]
             process.signal(number)
             wait_until(lambda process=process: not process.alive, f"the {tier} to end")  # type: ignore[misc]
@@ -252,10 +315,16 @@ sys.stdin.read()
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["alone", "with a forked helper"])
-def test_nodes_end_when_their_launcher_is_killed(digits_model: Path, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_end_when_their_launcher_is_killed(
+    digits_model: Path, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If their launcher is killed, nodes end by themselves."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))  # a killed launcher cannot remove its folder
-    launcher = subprocess.Popen([sys.executable, "-c", LAUNCHER, str(digits_model), kind], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    launcher = subprocess.Popen(
+        [sys.executable, "-c", LAUNCHER, str(digits_model), kind],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
     assert launcher.stdout is not None
     assert launcher.stdin is not None
     pids = [int(word) for word in launcher.stdout.readline().split()]

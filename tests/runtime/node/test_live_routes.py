@@ -24,24 +24,42 @@ JOB_S, FAR_S = 0.03, 0.1
 WHOLE = Decision(model="digits-cnn", variant="fp32", cuts=(0, 7), exit=2)
 SITE = Topology(
     edge=TierConfig(full_model_s=JOB_S),
-    edges={"slow": EdgeGroup(time_factor=3.0), "fast": EdgeGroup(), "far": EdgeGroup(uplink=LinkConfig(delay_s=FAR_S))},
+    edges={
+        "slow": EdgeGroup(time_factor=3.0),
+        "fast": EdgeGroup(),
+        "far": EdgeGroup(uplink=LinkConfig(delay_s=FAR_S)),
+    },
     peer_timeout_s=10.0,
 )
 
 
-def test_requests_take_the_best_route_that_is_there(digits_model: Path, context: Context, images: np.ndarray) -> None:
-    with launch_nodes(SITE, digits_model) as nodes, Session(context, nodes.device_address) as device:
+def test_requests_take_the_best_route_that_is_there(
+    digits_model: Path, context: Context, images: np.ndarray
+) -> None:
+    with (
+        launch_nodes(SITE, digits_model) as nodes,
+        Session(context, nodes.device_address) as device,
+    ):
         ids = iter(range(1000))
 
         def answer(route: str = "") -> Outcome:
             decision = msgspec.structs.replace(WHOLE, route=route)
-            device.send(Submit(request_id=next(ids), model=WHOLE.model, deadline_s=30.0, decision=decision), images[0])
+            device.send(
+                Submit(request_id=next(ids), model=WHOLE.model, deadline_s=30.0, decision=decision),
+                images[0],
+            )
             outcome = device.receive(30.0)[0]
             assert outcome.status == "ok", outcome.message
             return outcome
 
         def wait_for(*names: str) -> None:
-            wait_until(lambda: {edge.name for edge in device.status().edges if edge.state == "in use"} == set(names), "these routes")
+            wait_until(
+                lambda: (
+                    {edge.name for edge in device.status().edges if edge.state == "in use"}
+                    == set(names)
+                ),
+                "these routes",
+            )
 
         wait_for("slow", "fast", "far")
         assert answer("slow").breakdown.compute_s[1] > 2.7 * JOB_S
@@ -58,14 +76,28 @@ def test_requests_take_the_best_route_that_is_there(digits_model: Path, context:
         wait_until(lambda: answer().route == "fast", "the fast edge again")
 
 
-def test_the_cloud_computes_the_stages_of_the_edge_on_the_direct_route(digits_model: Path, context: Context, images: np.ndarray) -> None:
+def test_the_cloud_computes_the_stages_of_the_edge_on_the_direct_route(
+    digits_model: Path, context: Context, images: np.ndarray
+) -> None:
     """The cloud also answers while no edge does, and does not become the device's home."""
-    topology = Topology(edge=TierConfig(full_model_s=JOB_S), cloud_uplink=LinkConfig(delay_s=FAR_S), peer_timeout_s=10.0)
-    with launch_nodes(topology, digits_model) as nodes, Session(context, nodes.device_address) as device:
+    topology = Topology(
+        edge=TierConfig(full_model_s=JOB_S),
+        cloud_uplink=LinkConfig(delay_s=FAR_S),
+        peer_timeout_s=10.0,
+    )
+    with (
+        launch_nodes(topology, digits_model) as nodes,
+        Session(context, nodes.device_address) as device,
+    ):
 
         def answer(request_id: int, route: str, cuts: tuple[int, int] = (2, 5)) -> Outcome:
             decision = msgspec.structs.replace(WHOLE, route=route, cuts=cuts)
-            device.send(Submit(request_id=request_id, model=WHOLE.model, deadline_s=30.0, decision=decision), images[0])
+            device.send(
+                Submit(
+                    request_id=request_id, model=WHOLE.model, deadline_s=30.0, decision=decision
+                ),
+                images[0],
+            )
             outcome = device.receive(30.0)[0]
             assert outcome.status == "ok", outcome.message
             return outcome
@@ -77,12 +109,23 @@ def test_the_cloud_computes_the_stages_of_the_edge_on_the_direct_route(digits_mo
         by_edge = answer(0, "edge")
         direct = answer(1, "cloud")
         assert (direct.route, direct.decision and direct.decision.cuts) == ("cloud", (2, 2))
-        assert (direct.prediction, direct.confidence) == (by_edge.prediction, pytest.approx(by_edge.confidence))
-        assert direct.breakdown.compute_s[1] == direct.breakdown.transfer_s[1] == direct.link_bytes[1] == 0
+        assert (direct.prediction, direct.confidence) == (
+            by_edge.prediction,
+            pytest.approx(by_edge.confidence),
+        )
+        assert (
+            direct.breakdown.compute_s[1]
+            == direct.breakdown.transfer_s[1]
+            == direct.link_bytes[1]
+            == 0
+        )
         assert direct.breakdown.compute_s[2] > 0
         assert direct.breakdown.transfer_s[0] > 2 * FAR_S
         nodes.processes["edge"].signal(signal.SIGKILL)
-        wait_until(lambda: states() == [("edge", "does not answer"), ("cloud", "in use")], "the loss of the edge")
+        wait_until(
+            lambda: states() == [("edge", "does not answer"), ("cloud", "in use")],
+            "the loss of the edge",
+        )
         assert answer(2, "", WHOLE.cuts).route == "cloud"
 
 

@@ -36,16 +36,30 @@ ALWAYS_FULL = BatchingConfig(max_batch=BATCH, max_hold_s=10.0, fixed_fraction=0.
 @contextlib.contextmanager
 def edge_of(model_dir: Path, tier: TierConfig) -> Iterator[Session]:
     """An edge without other nodes, and a connection to it."""
-    config = NodeConfig(name="edge", tier="edge", model_dirs=(str(model_dir),), topology=Topology(edge=tier))
+    config = NodeConfig(
+        name="edge", tier="edge", model_dirs=(str(model_dir),), topology=Topology(edge=tier)
+    )
     with serving(config) as edge, Context() as context, Session(context, edge.address) as session:
         yield session
         session.status()  # the node still serves
 
 
 def give(
-    session: Session, request_id: int, tensor: np.ndarray, *, tenant: str = "", decision: Decision = WHOLE, budget_s: float = WAIT_S
+    session: Session,
+    request_id: int,
+    tensor: np.ndarray,
+    *,
+    tenant: str = "",
+    decision: Decision = WHOLE,
+    budget_s: float = WAIT_S,
 ) -> None:
-    work = Work(request_id=request_id, decision=decision, stage=decision.cuts[0], budget_s=budget_s, tenant=tenant)
+    work = Work(
+        request_id=request_id,
+        decision=decision,
+        stage=decision.cuts[0],
+        budget_s=budget_s,
+        tenant=tenant,
+    )
     session.send(work, tensor)
 
 
@@ -63,7 +77,9 @@ def responses(session: Session, number: int) -> list[tuple[Result | Failure, lis
 TWO = TenancyConfig(tenants=(TenantConfig(name="noisy"), TenantConfig(name="quiet")))
 
 
-def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, images: np.ndarray) -> None:
+def test_a_noisy_tenant_does_not_go_before_a_quiet_one(
+    digits_model: Path, images: np.ndarray
+) -> None:
     """A quiet tenant's requests alternate with those of another one that arrived earlier."""
     with edge_of(digits_model, TierConfig(full_model_s=0.02, tenancy=TWO)) as session:
         for request_id in range(40):
@@ -77,13 +93,19 @@ def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, image
 
 
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
-def test_answers_of_a_batch_are_those_of_its_requests(digits_model: Path, images: np.ndarray, variant: str) -> None:
+def test_answers_of_a_batch_are_those_of_its_requests(
+    digits_model: Path, images: np.ndarray, variant: str
+) -> None:
     """Each request in a batch gets the logits that it gets alone."""
-    engine, decision = Engine(digits_model), Decision(model="digits-cnn", variant=variant, cuts=(0, 7), exit=2)
+    engine, decision = (
+        Engine(digits_model),
+        Decision(model="digits-cnn", variant=variant, cuts=(0, 7), exit=2),
+    )
     with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(3 * BATCH):
             give(session, request_id, images[request_id], decision=decision)
         ended = responses(session, 3 * BATCH)
+
     assert sorted(response.request_id for response, _ in ended) == list(range(3 * BATCH))
     for response, tensors in ended:
         assert isinstance(response, Result), response
@@ -97,8 +119,14 @@ def test_a_bad_row_fails_alone(digits_model: Path, images: np.ndarray) -> None:
     (good,) = Engine(digits_model).run("fp32", 0, 3, None, [images[0]])
     with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(BATCH):
-            give(session, request_id, good if request_id != 2 else np.full_like(good, np.nan), decision=TAIL)
+            give(
+                session,
+                request_id,
+                good if request_id != 2 else np.full_like(good, np.nan),
+                decision=TAIL,
+            )
         ended = {response.request_id: response for response, _ in responses(session, BATCH)}
+
     bad = ended.pop(2)
     assert isinstance(bad, Failure)
     assert bad.status == "bad_input"
@@ -106,7 +134,9 @@ def test_a_bad_row_fails_alone(digits_model: Path, images: np.ndarray) -> None:
 
 
 def test_a_held_job_starts_by_itself(digits_model: Path, images: np.ndarray) -> None:
-    """A request that waits for a batch starts when its waiting time ends or its deadline comes near."""
+    """A request that waits for a batch starts when its waiting time ends or its deadline comes
+    near.
+    """
     batching = BatchingConfig(max_batch=BATCH, max_hold_s=0.1, fixed_fraction=0.2)
     with edge_of(digits_model, TierConfig(batching=batching)) as session:
         give(session, 1, images[0])
@@ -137,7 +167,9 @@ REFUSALS = [
 ]
 
 
-def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, images: np.ndarray) -> None:
+def test_refusals_are_typed_and_come_before_what_runs(
+    digits_model: Path, images: np.ndarray
+) -> None:
     """Refusals are sent at once with status and reason, even while a long job runs."""
     with edge_of(digits_model, TierConfig(full_model_s=1.0, tenancy=STRICT)) as session:
         for request_id, name in enumerate(["first", "rare", "narrow"]):
@@ -154,7 +186,10 @@ def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, images
 
 def test_a_quota_fills_up_again(digits_model: Path, images: np.ndarray) -> None:
     """Requests above a rate limit fail with `overload`, and succeed again later."""
-    tenants = (TenantConfig(name="a", rate_requests_per_s=20.0, burst_requests=1), TenantConfig(name="b"))
+    tenants = (
+        TenantConfig(name="a", rate_requests_per_s=20.0, burst_requests=1),
+        TenantConfig(name="b"),
+    )
     with edge_of(digits_model, TierConfig(tenancy=TenancyConfig(tenants=tenants))) as session:
         ended: list[Result | Failure] = []
         until_s, ids = time.perf_counter() + WAIT_S, itertools.count()
@@ -166,23 +201,40 @@ def test_a_quota_fills_up_again(digits_model: Path, images: np.ndarray) -> None:
 
 
 def test_tenants_and_batches_are_told_to_the_client(digits_model: Path, images: np.ndarray) -> None:
-    """Outcomes have the tenant and the batch size of each tier, and reports have each tenant's queue."""
+    """Outcomes have the tenant and the batch size of each tier, and reports have each tenant's
+    queue.
+    """
     topology = Topology(edge=TierConfig(tenancy=TWO, batching=ALWAYS_FULL))
-    with launch_nodes(topology, digits_model) as nodes, Context() as context, Session(context, nodes.device_address) as session:
+    with (
+        launch_nodes(topology, digits_model) as nodes,
+        Context() as context,
+        Session(context, nodes.device_address) as session,
+    ):
         until_s = time.perf_counter() + WAIT_S
         while len(session.status().telemetry) < 3:
             assert time.perf_counter() < until_s
+
         for request_id in range(BATCH):
             submit = Submit(
-                request_id=request_id, model="digits-cnn", deadline_s=WAIT_S, decision=WHOLE, tenant=("noisy", "quiet")[request_id % 2]
+                request_id=request_id,
+                model="digits-cnn",
+                deadline_s=WAIT_S,
+                decision=WHOLE,
+                tenant=("noisy", "quiet")[request_id % 2],
             )
             session.send(submit, images[request_id])
-        outcomes = [outcome for outcome in (session.receive(WAIT_S) for _ in range(BATCH)) if outcome is not None]
+
+        outcomes = [
+            outcome
+            for outcome in (session.receive(WAIT_S) for _ in range(BATCH))
+            if outcome is not None
+        ]
         for outcome, _ in outcomes:
             assert isinstance(outcome, Outcome)
             assert (outcome.status, outcome.batch) == ("ok", (0, BATCH, 0)), outcome.message
             assert outcome.tenant == ("noisy", "quiet")[outcome.request_id % 2]
             assert math.isclose(outcome.breakdown.total_s(), outcome.latency_s, abs_tol=1e-9)
+
         edge = session.status().telemetry[1]
         assert [lane.tenant for lane in edge.tenants] == ["noisy", "quiet"]
         stranger = session.infer("digits-cnn", images[0], WAIT_S, WHOLE, tenant="stranger")

@@ -40,7 +40,10 @@ def model_dir(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     for name, info in engine.manifest.variants.items():
         entropies = [entropy_of(engine, name, 0, image) for image in images]
         thresholds = (float(np.median(entropies)), float(np.median(entropies)))
-        variants[name] = msgspec.structs.replace(info, exit_thresholds=thresholds, exit_shares=(0.5, 0.25, 0.25))
+        variants[name] = msgspec.structs.replace(
+            info, exit_thresholds=thresholds, exit_shares=(0.5, 0.25, 0.25)
+        )
+
     manifest = msgspec.structs.replace(engine.manifest, variants=variants)
     (folder / MANIFEST_NAME).write_bytes(msgspec.json.encode(manifest))
     return folder
@@ -74,8 +77,21 @@ def entropy_of(engine: Engine, variant: str, exit: int, image: np.ndarray) -> fl
     return float(compute_normalised_entropy(logits[0]))
 
 
-def decision(cuts: tuple[int, int], variant: str = "fp32", exit: int = 2, codec: str = "identity", early_exit: bool = False) -> Decision:
-    return Decision(model="digits-cnn", variant=variant, cuts=cuts, exit=exit, codec=codec, early_exit=early_exit)
+def decision(
+    cuts: tuple[int, int],
+    variant: str = "fp32",
+    exit: int = 2,
+    codec: str = "identity",
+    early_exit: bool = False,
+) -> Decision:
+    return Decision(
+        model="digits-cnn",
+        variant=variant,
+        cuts=cuts,
+        exit=exit,
+        codec=codec,
+        early_exit=early_exit,
+    )
 
 
 def response_of(session: Session, image: np.ndarray, given: Decision) -> Outcome:
@@ -96,7 +112,9 @@ def by_hand(engine: Engine, given: Decision, image: np.ndarray) -> np.ndarray:
     for index in range(3):
         start, stop = bounds[index], bounds[index + 1]
         if start < stop:
-            tensors = engine.run(given.variant, start, stop, given.exit if stop == end else None, tensors)
+            tensors = engine.run(
+                given.variant, start, stop, given.exit if stop == end else None, tensors
+            )
         if stop == end:
             return tensors[0]
         tensors = unpack(pack(tensors, given.codec)).tensors
@@ -104,9 +122,16 @@ def by_hand(engine: Engine, given: Decision, image: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
-@pytest.mark.parametrize(("variant", "cuts"), [("fp32", (2, 5)), ("fp32", (3, 3)), ("int8", (2, 5)), ("fp32", (0, 4))])
+@pytest.mark.parametrize(
+    ("variant", "cuts"), [("fp32", (2, 5)), ("fp32", (3, 3)), ("int8", (2, 5)), ("fp32", (0, 4))]
+)
 def test_a_codec_on_the_links_is_the_codec_by_hand(
-    session: Session, engine: Engine, images: np.ndarray, codec: str, variant: str, cuts: tuple[int, int]
+    session: Session,
+    engine: Engine,
+    images: np.ndarray,
+    codec: str,
+    variant: str,
+    cuts: tuple[int, int],
 ) -> None:
     """With a codec, live nodes give the same class and probability as a computation in one process."""
     given = decision(cuts, variant, codec=codec)
@@ -118,7 +143,9 @@ def test_a_codec_on_the_links_is_the_codec_by_hand(
 
 
 @pytest.mark.parametrize("codec", [name for name in sorted(CODECS) if name != "identity"])
-def test_a_codec_saves_bytes_where_it_applies(session: Session, images: np.ndarray, codec: str) -> None:
+def test_a_codec_saves_bytes_where_it_applies(
+    session: Session, images: np.ndarray, codec: str
+) -> None:
     """A codec reduces the bytes on the links, and its time is part of the latency."""
     raw = response_of(session, images[0], decision((2, 5)))
     coded = response_of(session, images[0], decision((2, 5), codec=codec))
@@ -128,11 +155,16 @@ def test_a_codec_saves_bytes_where_it_applies(session: Session, images: np.ndarr
 
 
 @pytest.mark.parametrize("codec", LOSSLESS)
-def test_a_lossless_codec_loses_nothing(session: Session, engine: Engine, images: np.ndarray, codec: str) -> None:
+def test_a_lossless_codec_loses_nothing(
+    session: Session, engine: Engine, images: np.ndarray, codec: str
+) -> None:
     """With a lossless codec, answers are exactly the same."""
     for image in images[:4]:
         given = decision((0, 3), codec=codec)
-        assert response_of(session, image, given).confidence == response_of(session, image, decision((0, 3))).confidence
+        assert (
+            response_of(session, image, given).confidence
+            == response_of(session, image, decision((0, 3))).confidence
+        )
 
 
 def test_an_unknown_codec_is_one_clear_error(session: Session, images: np.ndarray) -> None:
@@ -147,16 +179,26 @@ def test_an_unknown_codec_is_one_clear_error(session: Session, images: np.ndarra
 
 
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
-@pytest.mark.parametrize(("cuts", "limit"), [((7, 7), 2), ((0, 7), 2), ((0, 0), 2), ((3, 3), 2), ((2, 5), 2), ((4, 6), 2), ((1, 4), 1)])
+@pytest.mark.parametrize(
+    ("cuts", "limit"),
+    [((7, 7), 2), ((0, 7), 2), ((0, 0), 2), ((3, 3), 2), ((2, 5), 2), ((4, 6), 2), ((1, 4), 1)],
+)
 def test_requests_leave_at_the_first_confident_exit(
-    session: Session, engine: Engine, images: np.ndarray, variant: str, cuts: tuple[int, int], limit: int
+    session: Session,
+    engine: Engine,
+    images: np.ndarray,
+    variant: str,
+    cuts: tuple[int, int],
+    limit: int,
 ) -> None:
     """At any cut, a request takes the first exit with an entropy below its threshold."""
     manifest = engine.manifest
     thresholds = manifest.variants[variant].exit_thresholds
     taken = set()
     for image in images:
-        sure = [entropy_of(engine, variant, exit, image) < thresholds[exit] for exit in range(limit)]
+        sure = [
+            entropy_of(engine, variant, exit, image) < thresholds[exit] for exit in range(limit)
+        ]
         expected = sure.index(True) if True in sure else limit
         outcome = response_of(session, image, decision(cuts, variant, limit, early_exit=True))
         (logits,) = engine.run(variant, 0, manifest.exit_ends[expected], expected, [image])
@@ -167,7 +209,9 @@ def test_requests_leave_at_the_first_confident_exit(
     assert len(taken) > 1  # the thresholds are chosen for this
 
 
-def test_without_early_exit_the_decisions_exit_answers(session: Session, images: np.ndarray) -> None:
+def test_without_early_exit_the_decisions_exit_answers(
+    session: Session, images: np.ndarray
+) -> None:
     """Without `early_exit`, the decision's exit answers."""
     for image in images:
         assert response_of(session, image, decision((2, 5))).exit == 2
@@ -176,6 +220,9 @@ def test_without_early_exit_the_decisions_exit_answers(session: Session, images:
 def test_a_model_without_thresholds_refuses_to_leave_early(digits_model: Path) -> None:
     """Early exits are refused for a model without calibrated thresholds."""
     manifest = load_manifest(digits_model)
-    bare = {name: msgspec.structs.replace(info, exit_thresholds=()) for name, info in manifest.variants.items()}
+    bare = {
+        name: msgspec.structs.replace(info, exit_thresholds=())
+        for name, info in manifest.variants.items()
+    }
     with pytest.raises(Exception, match="needs calibrated thresholds"):
         msgspec.structs.replace(manifest, variants=bare).check(decision((2, 5), early_exit=True))

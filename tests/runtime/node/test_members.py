@@ -11,7 +11,15 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure
-from tests.runtime.protocol_helpers import LOGITS, computed, make_spec, runs, server_of, tiny_manifest, work
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    make_spec,
+    runs,
+    server_of,
+    tiny_manifest,
+    work,
+)
 from tests.runtime.queue_simulation import Arrival, OneModelQueue, simulate
 
 
@@ -20,7 +28,9 @@ def make_edge(**limits: float) -> ServerMachine:
     return server_of(spec, HostedModels([tiny_manifest()]), None, Downstream())
 
 
-def send(edge: ServerMachine, member: str, request_id: int, *, is_late: bool = False) -> list[Instruction]:
+def send(
+    edge: ServerMachine, member: str, request_id: int, *, is_late: bool = False
+) -> list[Instruction]:
     """Each request comes over a new connection, and claims to be from another device."""
     event = work(request_id, 1.0, (0, 3), 0, budget_s=30, peer=f"{member} {request_id}".encode())
     claim = replace(event.message, member=f"device-{request_id}", is_late=is_late)
@@ -29,7 +39,9 @@ def send(edge: ServerMachine, member: str, request_id: int, *, is_late: bool = F
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("limit", [{"max_waiting": 6}, {"max_input_bytes": 24}], ids=str)
-def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(limit: dict[str, float], is_late: bool) -> None:
+def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(
+    limit: dict[str, float], is_late: bool
+) -> None:
     edge = make_edge(**limit)
     for request_id in range(10):
         send(edge, "busy", request_id, is_late=is_late)
@@ -54,7 +66,10 @@ def test_removing_a_member_drops_its_running_and_waiting_work() -> None:
 
 def test_more_tenants_and_earlier_deadlines_earn_a_member_no_larger_share() -> None:
     tenancy = TenancyConfig(tenants=tuple(TenantConfig(name=name) for name in "abc"))
-    greedy = [Arrival(at_s=0, seconds=0.05, member="greedy", tenant=name, left_s=100) for name in "abc" * 40]
+    greedy = [
+        Arrival(at_s=0, seconds=0.05, member="greedy", tenant=name, left_s=100)
+        for name in "abc" * 40
+    ]
     modest = [Arrival(at_s=0, seconds=0.05, member="modest", tenant="a", left_s=200)] * 120
 
     fates = simulate(OneModelQueue(1000, tenancy), [*greedy, *modest])

@@ -20,7 +20,16 @@ import pytest
 from drlctl.runtime.core.policy import PolicyStore
 from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import Decision, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
+from drlctl.runtime.messages import (
+    Decision,
+    Message,
+    NodeTelemetry,
+    Ping,
+    Pong,
+    StartEpisode,
+    Submit,
+    Work,
+)
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import Frontend, NodeLoop
 from drlctl.runtime.node.workers.worker_process import DEVICE_NICENESS
@@ -36,13 +45,24 @@ NOWHERE = TraceRate(path="/nowhere/trace.jsonl")
 
 
 def config(model: Path, topology: Topology | None = None, **more: str) -> NodeConfig:
-    return NodeConfig(name="device", tier="device", model_dirs=(str(model),), preload=False, topology=topology or Topology(), **more)  # type: ignore[arg-type]
+    return NodeConfig(
+        name="device",
+        tier="device",
+        model_dirs=(str(model),),
+        preload=False,
+        topology=topology or Topology(),
+        **more,
+    )  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
 def test_a_node_leaves_nothing_in_its_user_s_home_folder(tmp_path: Path) -> None:
     """ONNX Runtime's telemetry is off, which would write an identifier to the home folder."""
-    environment = {name: value for name, value in os.environ.items() if name not in {"ORT_DISABLE_TELEMETRY", "XDG_CACHE_HOME"}}
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in {"ORT_DISABLE_TELEMETRY", "XDG_CACHE_HOME"}
+    }
     command = [sys.executable, "-c", "import drlctl.runtime.node.process, onnxruntime"]
     subprocess.run(command, env=environment | {"HOME": str(tmp_path)}, check=True)
     assert list(tmp_path.rglob("*")) == []
@@ -51,17 +71,27 @@ def test_a_node_leaves_nothing_in_its_user_s_home_folder(tmp_path: Path) -> None
 def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
     """Paths in a node's configuration are relative to its folder."""
     training = {"state_dir": "state", "data": {"shop": "photos"}}
-    config = {"name": "n", "tier": "cloud", "model_dirs": ["models/x", "/models/y"], "cost_model": "costs.json", "training": training}
+    config = {
+        "name": "n",
+        "tier": "cloud",
+        "model_dirs": ["models/x", "/models/y"],
+        "cost_model": "costs.json",
+        "training": training,
+    }
     (tmp_path / "photos").mkdir()
     (tmp_path / "node.json").write_text(json.dumps(config))
     loaded = load_node_config(tmp_path / "node.json")
     assert loaded.model_dirs == (str(tmp_path / "models" / "x"), "/models/y")
     assert (loaded.cost_model, loaded.store_dir) == (str(tmp_path / "costs.json"), "")
-    assert loaded.training == TrainingAccess(state_dir=str(tmp_path / "state"), data={"shop": str(tmp_path / "photos")})
+    assert loaded.training == TrainingAccess(
+        state_dir=str(tmp_path / "state"), data={"shop": str(tmp_path / "photos")}
+    )
 
 
 @contextmanager
-def serving(config: NodeConfig, policies: PolicyStore | None = None, frontend: Frontend | None = None) -> Iterator[NodeLoop]:
+def serving(
+    config: NodeConfig, policies: PolicyStore | None = None, frontend: Frontend | None = None
+) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
     with NodeLoop(config, policies=policies) as node:
         ready = threading.Event()
@@ -104,20 +134,35 @@ def test_a_closed_socket_has_no_messages(context: Context, outside: Router) -> N
     assert dealer.recv() is None
 
 
-def test_an_episode_begins_with_empty_links(digits_model: Path, images: np.ndarray, context: Context, outside: Router) -> None:
+def test_an_episode_begins_with_empty_links(
+    digits_model: Path, images: np.ndarray, context: Context, outside: Router
+) -> None:
     """Delayed messages of the previous episode are not sent."""
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=20e3))
-    device = config(digits_model, Topology(uplink=uplink, peer_timeout_s=60.0), upstream=outside.address)
+    device = config(
+        digits_model, Topology(uplink=uplink, peer_timeout_s=60.0), upstream=outside.address
+    )
     with serving(device) as node, Session(context, node.address) as session:
         peer, ping = hear(outside, Ping)
         assert isinstance(ping, Ping)
-        outside.send(peer, to_frames(Pong(sequence=ping.sequence, nodes=(NodeTelemetry(tier="edge"),))))
+        outside.send(
+            peer, to_frames(Pong(sequence=ping.sequence, nodes=(NodeTelemetry(tier="edge"),)))
+        )
         wait_until(lambda: len(session.status().telemetry) == 2, "the device to know its edge")
         given = Decision(model="digits-cnn", variant="fp32", cuts=(0, 0), exit=2)
         for request_id in range(4):  # 0.2 s each
-            session.send(Submit(request_id=request_id, model="digits-cnn", deadline_s=DEADLINE_S, decision=given), images[0])
+            session.send(
+                Submit(
+                    request_id=request_id, model="digits-cnn", deadline_s=DEADLINE_S, decision=given
+                ),
+                images[0],
+            )
+
         session.send(StartEpisode(seed=2, starts_in_s=0.0))
-        session.send(Submit(request_id=9, model="digits-cnn", deadline_s=DEADLINE_S, decision=given), images[0])
+        session.send(
+            Submit(request_id=9, model="digits-cnn", deadline_s=DEADLINE_S, decision=given),
+            images[0],
+        )
         hear(outside, StartEpisode)
         _, work = hear(outside, Work)
         assert isinstance(work, Work)
@@ -126,9 +171,14 @@ def test_an_episode_begins_with_empty_links(digits_model: Path, images: np.ndarr
 
 @pytest.mark.parametrize(
     ("tier", "link"),
-    [("device", {"uplink": LinkConfig(rate=NOWHERE)}), ("edge", {"uplink": LinkConfig(down_rate=NOWHERE)})],
+    [
+        ("device", {"uplink": LinkConfig(rate=NOWHERE)}),
+        ("edge", {"uplink": LinkConfig(down_rate=NOWHERE)}),
+    ],
 )
-def test_an_unreadable_trace_is_refused_at_the_start(digits_model: Path, tier: str, link: dict[str, LinkConfig]) -> None:
+def test_an_unreadable_trace_is_refused_at_the_start(
+    digits_model: Path, tier: str, link: dict[str, LinkConfig]
+) -> None:
     """An unreadable rate trace raises an error when the node is created."""
     node = NodeConfig(
         name=tier,
@@ -146,16 +196,22 @@ def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Pat
     """An invalid controller address in the configuration raises an error when the node is created."""
     with pytest.raises(InvalidConfig, match="garbage"):
         NodeLoop(config(digits_model, controller="garbage"))
-    assert not [thread for thread in threading.enumerate() if thread.name in {"compute", "delay-line"}]
+    assert not [
+        thread for thread in threading.enumerate() if thread.name in {"compute", "delay-line"}
+    ]
 
 
 @pytest.mark.timed
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
-def test_a_device_computes_with_a_lower_priority_than_its_loop(digits_model: Path, images: np.ndarray, context: Context) -> None:
+def test_a_device_computes_with_a_lower_priority_than_its_loop(
+    digits_model: Path, images: np.ndarray, context: Context
+) -> None:
     with serving(config(digits_model)) as device, Session(context, device.address) as session:
         session.infer("digits-cnn", images[0], 30.0)
         worker = psutil.Process(device._workers._child.pid)
-        assert os.getpriority(os.PRIO_PROCESS, worker.threads()[-1].id) == min(os.nice(0) + DEVICE_NICENESS, 19)
+        assert os.getpriority(os.PRIO_PROCESS, worker.threads()[-1].id) == min(
+            os.nice(0) + DEVICE_NICENESS, 19
+        )
 
 
 def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:
@@ -164,16 +220,22 @@ def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:
         node.run()
 
 
-def test_a_child_ends_at_once_if_its_standard_input_is_an_empty_file(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_ends_at_once_if_its_standard_input_is_an_empty_file(
+    digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     health = Mock()
     with Path(os.devnull).open("rb") as empty:
         monkeypatch.setattr(sys, "stdin", empty)
-        with NodeLoop(msgspec.structs.replace(config(digits_model), exit_with_parent=True), health=health) as node:
+        with NodeLoop(
+            msgspec.structs.replace(config(digits_model), exit_with_parent=True), health=health
+        ) as node:
             node.run()
     health.beat.assert_not_called()
 
 
-def test_a_burst_of_messages_is_read_without_a_timer(digits_model: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_burst_of_messages_is_read_without_a_timer(
+    digits_model: Path, context: Context, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """ZeroMQ signals a burst only once, and one step reads only a part of it."""
     monkeypatch.setattr("drlctl.runtime.node.process.CHORES_PERIOD_S", 3600.0)
     with serving(config(digits_model)) as node, Session(context, node.address) as session:

@@ -18,10 +18,15 @@ from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 
 
-def test_a_loaded_version_gets_later_measurements_of_privacy(digits_model: Path, tmp_path: Path) -> None:
+def test_a_loaded_version_gets_later_measurements_of_privacy(
+    digits_model: Path, tmp_path: Path
+) -> None:
     """Without them, a device under a privacy limit could not offload at any cut."""
     manifest = load_manifest(digits_model)
-    variants = {name: replace(info, reconstruction_ssim=(0.25,) * len(info.cuts)) for name, info in manifest.variants.items()}
+    variants = {
+        name: replace(info, reconstruction_ssim=(0.25,) * len(info.cuts))
+        for name, info in manifest.variants.items()
+    }
     config = NodeConfig(name="device", tier="device", store_dir=str(tmp_path), preload=False)
     with closing(WorkerSupervisor(config)) as workers:
         provision = Provision(config, workers)
@@ -29,12 +34,18 @@ def test_a_loaded_version_gets_later_measurements_of_privacy(digits_model: Path,
             provision.store.keep(file.sha256, (digits_model / file.path).read_bytes())
         (plan,) = provision.plan([manifest], Allowance(), can_fetch=False)
         key = provision.prepare(None, manifest, plan).key
-        assert provision.prepare(None, replace(manifest, variants=variants), plan).manifest.variants == variants
+        assert (
+            provision.prepare(None, replace(manifest, variants=variants), plan).manifest.variants
+            == variants
+        )
         assert workers.models[key].manifest is manifest, "it is loaded once"
 
 
 @pytest.mark.parametrize("tier", ["device", "edge"])
-@pytest.mark.parametrize(("switches", "variants"), [([False], {"fp32"}), ([True], {"fp32", "int8"}), ([False, True], {"fp32", "int8"})])
+@pytest.mark.parametrize(
+    ("switches", "variants"),
+    [([False], {"fp32"}), ([True], {"fp32", "int8"}), ([False, True], {"fp32", "int8"})],
+)
 def test_a_node_loads_the_allowed_variants_in_advance_and_no_others(
     digits_model: Path, tmp_path: Path, tier: Tier, switches: list[bool], variants: set[str]
 ) -> None:

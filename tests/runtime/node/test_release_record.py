@@ -1,4 +1,7 @@
-"""Tests of a node's record of releases.  A record that is dropped without `stop` stands for a killed process."""
+"""Tests of a node's record of releases.
+
+A record that is dropped without `stop` stands for a killed process.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,10 @@ import pytest
 from drlctl.runtime.messages import ReleaseRef
 from drlctl.runtime.node.release_record import PROBATION_S, ReleaseRecord
 
-OLD, NEW = (ReleaseRef(number=number, sha256=str(number) * 64, num_bytes=1, max_drift=2) for number in (1, 2))
+OLD, NEW = (
+    ReleaseRef(number=number, sha256=str(number) * 64, num_bytes=1, max_drift=2)
+    for number in (1, 2)
+)
 
 
 def live(path: Path, ref: ReleaseRef, end: str) -> None:
@@ -24,9 +30,18 @@ def live(path: Path, ref: ReleaseRef, end: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ends", "last"), [("kill", NEW), ("kill kill", OLD), ("stop stop stop", NEW), ("stop kill kill", OLD), ("kill late kill kill", NEW)]
+    ("ends", "last"),
+    [
+        ("kill", NEW),
+        ("kill kill", OLD),
+        ("stop stop stop", NEW),
+        ("stop kill kill", OLD),
+        ("kill late kill kill", NEW),
+    ],
 )
-def test_two_early_deaths_end_a_release_unless_it_is_the_first(tmp_path: Path, ends: str, last: ReleaseRef) -> None:
+def test_two_early_deaths_end_a_release_unless_it_is_the_first(
+    tmp_path: Path, ends: str, last: ReleaseRef
+) -> None:
     path = tmp_path / "record.json"
     for _ in range(3):
         live(path, OLD, "kill")

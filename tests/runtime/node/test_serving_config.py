@@ -48,7 +48,10 @@ def test_default_is_one_tenant_and_no_batches() -> None:
 def test_a_file_switches_them_on() -> None:
     """Tables turn tenants and batching on, and the notice marks modelled batch times."""
     edge = topology(GOOD).edge
-    assert [(tenant.name, tenant.weight) for tenant in edge.tenancy.tenants] == [("quiet", 2.0), ("noisy", 1.0)]
+    assert [(tenant.name, tenant.weight) for tenant in edge.tenancy.tenants] == [
+        ("quiet", 2.0),
+        ("noisy", 1.0),
+    ]
     assert edge.batching.max_batch == 8
     assert any("MODELLED, 30%" in line for line in topology(GOOD).describe_emulation())
 
@@ -57,7 +60,11 @@ def test_a_file_switches_them_on() -> None:
     ("old", "new", "words"),
     [
         ("max_batch = 8", "max_batch = 0", r">= 1 .*max_batch`, got 0"),
-        ("max_batch = 8", "largest = 8", "allowed: max_batch, max_hold_s, max_stretch_s, fixed_fraction"),
+        (
+            "max_batch = 8",
+            "largest = 8",
+            "allowed: max_batch, max_hold_s, max_stretch_s, fixed_fraction",
+        ),
         ("fixed_fraction = 0.3", "fixed_fraction = 1.5", r"<= 1\.0 .*fixed_fraction`, got 1\.5"),
         ("weight = 2.0", "share = 2.0", "allowed: name, weight"),
         ("weight = 2.0", "weight = -1.0", r"> 0\.0 .*tenants\[0\]\.weight`, got -1\.0"),

@@ -7,7 +7,17 @@ from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.node_spec import HostedModel
-from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation, Outcome, Pong, Submit, Tier, Work
+from drlctl.runtime.messages import (
+    Decided,
+    Failure,
+    NodeTelemetry,
+    Observation,
+    Outcome,
+    Pong,
+    Submit,
+    Tier,
+    Work,
+)
 from drlctl.runtime.node.build import Machine
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -31,7 +41,13 @@ IN_CLOUD = decision((0, 0))
 
 
 def pong(versions: dict[Tier, str]) -> Pong:
-    return Pong(sequence=0, nodes=tuple(NodeTelemetry(tier=tier, versions={"tiny": version}) for tier, version in versions.items()))
+    return Pong(
+        sequence=0,
+        nodes=tuple(
+            NodeTelemetry(tier=tier, versions={"tiny": version})
+            for tier, version in versions.items()
+        ),
+    )
 
 
 def hear(node: Machine, versions: dict[Tier, str], at_s: float = 0.9) -> None:
@@ -66,9 +82,12 @@ def test_nodes_send_their_version() -> None:
 
 
 @pytest.mark.parametrize(
-    ("edge", "cloud", "reachable"), [(OWN, OWN, [True, True]), (OWN, OTHER, [True, False]), (OTHER, OWN, [False, False])]
+    ("edge", "cloud", "reachable"),
+    [(OWN, OWN, [True, True]), (OWN, OTHER, [True, False]), (OTHER, OWN, [False, False])],
 )
-def test_policies_see_another_version_as_unreachable(edge: str, cloud: str, reachable: list[bool]) -> None:
+def test_policies_see_another_version_as_unreachable(
+    edge: str, cloud: str, reachable: list[bool]
+) -> None:
     device = make_device(asks=True)
     hear(device, {"edge": edge, "cloud": cloud})
     (observation,) = sent(device.handle(submit(1, 1.0)), "down")
@@ -97,10 +116,14 @@ def test_the_device_answers_if_a_policy_insists_on_another_version() -> None:
 
 
 def test_the_device_answers_if_the_edge_has_restarted_with_another_version() -> None:
-    device = make_device(fallback=lambda observation: ON_EDGE if observation.nodes[1].reachable else decision((3, 3)))
+    device = make_device(
+        fallback=lambda observation: ON_EDGE if observation.nodes[1].reachable else decision((3, 3))
+    )
     (given,) = sent(device.handle(submit(1, 1.0)), "up")
     assert isinstance(given, Work)
-    refused = refusal(make_node().handle(received(replace(given, version=OTHER), [image()], at_s=1.0)))
+    refused = refusal(
+        make_node().handle(received(replace(given, version=OTHER), [image()], at_s=1.0))
+    )
     assert runs(device.handle(received(refused, at_s=1.01, source="up")))
 
 
@@ -113,12 +136,23 @@ def test_a_client_of_another_version_is_refused() -> None:
 
 
 def test_a_decision_for_another_model_is_refused() -> None:
-    """Although the device has that model, because the response would get the wrong class names.  The fallback replaces a controller."""
+    """Although the device has that model, because the response would get the wrong class names.
+
+    The fallback replaces a controller.
+    """
     device = make_device(asks=True)
-    device.node.models.use([device.node.models.find("tiny"), HostedModel("second", replace(tiny_manifest(), model="second"), "2")])
+    device.node.models.use(
+        [
+            device.node.models.find("tiny"),
+            HostedModel("second", replace(tiny_manifest(), model="second"), "2"),
+        ]
+    )
     foreign = replace(decision((3, 3)), model="second")
     response = refusal(device.handle(submit(1, 1.0, foreign)))
-    assert (response.status, response.message) == ("bad_input", "expected a decision for 'tiny', got one for 'second'")
+    assert (response.status, response.message) == (
+        "bad_input",
+        "expected a decision for 'tiny', got one for 'second'",
+    )
     device.handle(submit(2, 1.0))
     (run,) = runs(device.handle(received(Decided(request_id=2, decision=foreign), at_s=1.001)))
     assert run.model == "tiny"

@@ -49,7 +49,13 @@ def make_manifest() -> Manifest:
         for name, size in SIZES_BYTES.items()
     }
     evidence = {
-        name: Evidence(techniques=(name,), num_examples=100, num_changed=num_changed, saved_time=0.5, saved_traffic=0)
+        name: Evidence(
+            techniques=(name,),
+            num_examples=100,
+            num_changed=num_changed,
+            saved_time=0.5,
+            saved_traffic=0,
+        )
         for name, num_changed in {"small": 30, "int8": 3}.items()
     }
     return replace(manifest, variants=variants, evidence=evidence)
@@ -65,7 +71,9 @@ def make_manifest() -> Manifest:
         (40, "", ""),
     ],
 )
-def test_the_most_useful_variants_that_fit_are_loaded(free_mb: int, loaded: str, compact: str) -> None:
+def test_the_most_useful_variants_that_fit_are_loaded(
+    free_mb: int, loaded: str, compact: str
+) -> None:
     plan = plan_memory(make_manifest(), list(SIZES_BYTES), free_mb * MB)
     assert (" ".join(plan.variants), " ".join(plan.compact)) == (loaded, compact)
     assert set(plan.absent) == SIZES_BYTES.keys() - loaded.split()
@@ -81,7 +89,12 @@ def test_a_later_plan_only_adds_variants() -> None:
 def make_site(absent: str, **limits: Any) -> ExactSite:
     """A site whose policy insists on the full model on the device."""
     manifest = make_manifest()
-    site = ExactSite(decide_device_only(manifest), manifest=manifest, has_cloud=False, device={"has_fixed_times": False})
+    site = ExactSite(
+        decide_device_only(manifest),
+        manifest=manifest,
+        has_cloud=False,
+        device={"has_fixed_times": False},
+    )
     node = site.device.node
     node.limits = RequestLimits(allowance=Allowance(degrades=True), **limits)
     speed = Speed((("int8", 1.0),), absent=tuple(absent.split()))
@@ -92,15 +105,22 @@ def make_site(absent: str, **limits: Any) -> ExactSite:
 def test_what_does_not_fit_goes_to_the_server() -> None:
     site = make_site("fp32 int8 small")
     site.request(number=3)
-    assert [(each.status, each.losses, each.decision.cuts[0]) for each in site.finish()] == [("ok", "", 0)] * 3
+    assert [(each.status, each.losses, each.decision.cuts[0]) for each in site.finish()] == [
+        ("ok", "", 0)
+    ] * 3
     assert not site.started[DEVICE]
-    assert site.device.node.make_own_telemetry(0).list_gaps() == [f"cannot run {tiny_manifest().model}"]
+    assert site.device.node.make_own_telemetry(0).list_gaps() == [
+        f"cannot run {tiny_manifest().model}"
+    ]
 
 
 @pytest.mark.parametrize(
-    ("absent", "exact", "status"), [("fp32", False, "ok"), ("fp32", True, "peer_lost"), ("fp32 int8 small", False, "peer_lost")]
+    ("absent", "exact", "status"),
+    [("fp32", False, "ok"), ("fp32", True, "peer_lost"), ("fp32 int8 small", False, "peer_lost")],
 )
-def test_an_outage_gives_a_smaller_variant_or_an_error_at_once(absent: str, exact: bool, status: str) -> None:
+def test_an_outage_gives_a_smaller_variant_or_an_error_at_once(
+    absent: str, exact: bool, status: str
+) -> None:
     site = make_site(absent)
     site.device.node.peers.up.mark_lost("a test")
     site.request(exact=exact, grace_s=30.0)
@@ -119,22 +139,30 @@ def test_a_privacy_limit_is_never_relaxed(absent: str, is_refused: bool) -> None
     site.request(grace_s=30.0)
     (outcome,) = site.finish()
     assert not site.list_messages(Work)
-    assert (outcome.status == "ok", "privacy limit" in outcome.message) == (not is_refused, is_refused)
+    assert (outcome.status == "ok", "privacy limit" in outcome.message) == (
+        not is_refused,
+        is_refused,
+    )
     site.device.node.update_condition(Condition(), site.clock.now_s)
     assert ("privacy limit" in site.device.node.condition.faults.get("goal", "")) == is_refused
 
 
 @pytest.mark.slow
-def test_compact_resolutions_share_the_sessions_of_their_stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compact_resolutions_share_the_sessions_of_their_stages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     graph = """(float[1,3,64,64] x) => (float[1,32] y) {
         a = Conv(x, first)  b = Relu(a)  c = Conv(b, second)  d = Relu(c)  e = Conv(d, third)  f = GlobalAveragePool(e)  y = Flatten(f)
     }"""
     rng = np.random.default_rng(0)
     weights = {
-        name: rng.normal(0, 0.1, (32, depth, 5, 5)).astype(np.float32) for name, depth in {"first": 3, "second": 32, "third": 32}.items()
+        name: rng.normal(0, 0.1, (32, depth, 5, 5)).astype(np.float32)
+        for name, depth in {"first": 3, "second": 32, "third": 32}.items()
     }
     variants = ("fp32", "fp32-48", "fp32-32")
-    monkeypatch.setattr(builder, "_drop_useless_resolutions", lambda _spec, manifest, _variants: manifest)
+    monkeypatch.setattr(
+        builder, "_drop_useless_resolutions", lambda _spec, manifest, _variants: manifest
+    )
     options = ModelOptions(unlabelled=paint(tmp_path, red="red"), variants=variants)
     folder = build_spec(add_spec(str(write(tmp_path, graph, **weights)), options), tmp_path)
     usual = Engine(folder)
@@ -143,7 +171,11 @@ def test_compact_resolutions_share_the_sessions_of_their_stages(tmp_path: Path, 
     monkeypatch.setattr(manifests, "SMALL_WEIGHTS_BYTES", 0)
     opened = []
     open_session = engines.ProviderSession
-    monkeypatch.setattr(engines, "ProviderSession", lambda graph, providers: opened.extend(graph.weights) or open_session(graph, providers))
+    monkeypatch.setattr(
+        engines,
+        "ProviderSession",
+        lambda graph, providers: opened.extend(graph.weights) or open_session(graph, providers),
+    )
     compact = Engine(folder, max_threads=2)
     compact.variants = compact.compact = variants[1:]
     compact.absent = ["fp32"]
@@ -153,23 +185,37 @@ def test_compact_resolutions_share_the_sessions_of_their_stages(tmp_path: Path, 
     whole = usual.manifest.whole_segment
     inputs = make_random_inputs(usual.manifest.variants["fp32"], 0, rng)
     for variant in compact.variants:
-        np.testing.assert_allclose(compact.run(variant, *whole, inputs), usual.run(variant, *whole, inputs), rtol=1e-4, atol=1e-4)
+        np.testing.assert_allclose(
+            compact.run(variant, *whole, inputs),
+            usual.run(variant, *whole, inputs),
+            rtol=1e-4,
+            atol=1e-4,
+        )
     with pytest.raises(OutOfMemory):
         compact.run("fp32", *whole, inputs)
 
 
 def test_graphs_with_other_constants_are_not_merged(tmp_path: Path) -> None:
     def make(length: int, gain: float) -> bytes:
-        return write(tmp_path, f"(float[1,{length}] x) => (float[1,{length}] y) {{ y = Mul(x, w) }}", w=np.float32(gain)).read_bytes()
+        return write(
+            tmp_path,
+            f"(float[1,{length}] x) => (float[1,{length}] y) {{ y = Mul(x, w) }}",
+            w=np.float32(gain),
+        ).read_bytes()
 
     assert merge_shapes([make(2, 1), make(3, 1)]) is not None
     assert merge_shapes([make(2, 1), make(3, 2)]) is None
 
 
-def test_offline_it_leaves_out_a_variant_whose_graph_is_stored_without_its_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_it_leaves_out_a_variant_whose_graph_is_stored_without_its_weights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     manifest = make_manifest()
-    graph = SegmentFile(path="graph", sha256="1" * 64, num_bytes=1, weights=("w",))  # a retrained model has its predecessor's
-    info = replace(manifest.variants["fp32"], segments={name_segment(*manifest.whole_segment): graph})
+    # A retrained model has its predecessor's.
+    graph = SegmentFile(path="graph", sha256="1" * 64, num_bytes=1, weights=("w",))
+    info = replace(
+        manifest.variants["fp32"], segments={name_segment(*manifest.whole_segment): graph}
+    )
     manifest = replace(manifest, variants={"fp32": info})
     provision = Provision(NodeConfig(name="device", tier="device"), Mock(models={}))
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from drlctl.runtime.profiling.inspection import measure_lookup_s, measure_payload_lookup_s, measure_thumbnail_s
+from drlctl.runtime.profiling.inspection import (
+    measure_lookup_s,
+    measure_payload_lookup_s,
+    measure_thumbnail_s,
+)
 
 
 def test_looking_at_an_input_takes_time() -> None:

@@ -39,10 +39,13 @@ def test_a_new_folder_appears_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("can_exchange", [True, False])
-def test_an_old_folder_is_replaced_by_exactly_the_new_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_exchange: bool) -> None:
+def test_an_old_folder_is_replaced_by_exactly_the_new_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_exchange: bool
+) -> None:
     """Replacing a folder leaves only the new files, with and without support for atomic exchange."""
     if not can_exchange:
-        monkeypatch.setattr(files, "_RENAME_EXCHANGE", 1 << 20)  # the kernel returns EINVAL for an unknown flag
+        # The kernel returns EINVAL for an unknown flag.
+        monkeypatch.setattr(files, "_RENAME_EXCHANGE", 1 << 20)
     path = tmp_path / "bundle"
     replace_directory(path, {"a": b"old", "stale": b"old"})
     replace_directory(path, {"a": b"new"})
@@ -50,7 +53,9 @@ def test_an_old_folder_is_replaced_by_exactly_the_new_files(tmp_path: Path, monk
     assert [entry.name for entry in tmp_path.iterdir()] == ["bundle"]
 
 
-def test_ctrl_c_between_two_renames_keeps_the_old_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_between_two_renames_keeps_the_old_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "bundle"
     replace_directory(path, {"a": b"old"})
     rename = os.rename
@@ -79,7 +84,9 @@ def test_files_are_for_their_owner(tmp_path: Path) -> None:
     assert [path.stat().st_mode & 0o077 for path in paths] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("name", ["", ".", "..", "a/../../x", "/etc/passwd", "link/passwd", "loop/x", "null\0byte"])
+@pytest.mark.parametrize(
+    "name", ["", ".", "..", "a/../../x", "/etc/passwd", "link/passwd", "loop/x", "null\0byte"]
+)
 def test_names_that_lead_out_of_a_folder(tmp_path: Path, name: str) -> None:
     """Absolute names, `..` and symbolic links do not reach other files."""
     (tmp_path / "link").symlink_to("/etc")
@@ -108,7 +115,9 @@ def refusing(code: int) -> Callable[..., None]:
 
 
 @pytest.mark.parametrize(("call", "code"), [("chmod", errno.EPERM), ("fsync", errno.EINVAL)])
-def test_simple_file_systems_are_supported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int) -> None:
+def test_simple_file_systems_are_supported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, code: int
+) -> None:
     """Files can be written on file systems without permissions or folder synchronisation."""
     monkeypatch.setattr(os, call, refusing(code))
     write_atomically(tmp_path / "profile.json", b"{}")
@@ -137,14 +146,18 @@ def test_a_lock_has_one_holder(tmp_path: Path) -> None:
         pass
 
 
-def test_a_file_system_without_locks_stops_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_system_without_locks_stops_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """On file systems without locks, the block runs without one."""
     monkeypatch.setattr(fcntl, "flock", refusing(errno.ENOLCK))
     with hold_lock(tmp_path / "lock", wait=False):
         pass
 
 
-def test_the_cache_of_a_user_without_a_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_of_a_user_without_a_home_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without a home folder, the cache is in a private temporary folder."""
 
     def unknown(number: int) -> None:
@@ -158,7 +171,9 @@ def test_the_cache_of_a_user_without_a_home_folder(tmp_path: Path, monkeypatch: 
     assert make_private_temporary_dir().parent == tmp_path
 
 
-def test_a_folder_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_of_another_user_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A temporary folder of another user is refused."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (tmp_path / "theirs").mkdir()
@@ -181,11 +196,15 @@ def test_a_bad_file_is_the_callers_error(tmp_path: Path, data: bytes | None) -> 
     if data is not None:
         path.write_bytes(data)
     with pytest.raises(InvalidProfile, match=r"a list of sizes.*; measure them again") as caught:
-        read_json(path, dict[str, int], "a list of sizes", error=InvalidProfile, fix="measure them again")
+        read_json(
+            path, dict[str, int], "a list of sizes", error=InvalidProfile, fix="measure them again"
+        )
     assert str(path) in str(caught.value)
 
 
-def test_own_models_are_outside_the_cache_unless_only_that_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_own_models_are_outside_the_cache_unless_only_that_is_set(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Each variable comes before the earlier ones."""
     monkeypatch.delenv("DRLCTL_CACHE", raising=False)
     monkeypatch.delenv("XDG_DATA_HOME")

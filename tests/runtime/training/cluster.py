@@ -1,6 +1,8 @@
-"""Simulation of a training job in virtual time: real state machines, messages and frames, no sockets, and local steps on quadratics.
+"""Simulation of a training job in virtual time: real state machines, messages and frames, no
+sockets, and local steps on quadratics.
 
-Client k's loss is |w - a_k|^2 / 2, so a step from w is w - lr (w - a_k), and expected weights can be computed by hand.
+Client k's loss is |w - a_k|^2 / 2, so a step from w is w - lr (w - a_k), and expected weights can
+be computed by hand.
 """
 
 from __future__ import annotations
@@ -40,7 +42,14 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.training.aggregation.gradient_code import make_encoding
 from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.tasks import CancelTask, Evaluate, Evaluated, Prepare, Prepared, Save
+from drlctl.runtime.training.common.tasks import (
+    CancelTask,
+    Evaluate,
+    Evaluated,
+    Prepare,
+    Prepared,
+    Save,
+)
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
@@ -53,7 +62,11 @@ from drlctl.runtime.training.federated.tasks import (
     LocalSteps,
 )
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
-from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
+from drlctl.runtime.training.gossip.sum_weight import (
+    compute_consensus,
+    compute_consensus_distance,
+    receive,
+)
 from drlctl.runtime.training.gossip.tasks import Assess, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
@@ -113,7 +126,12 @@ class Node(Ports):
     def __init__(self, cluster: Cluster, name: str, upstream: str) -> None:
         connection = Connection(period_s=1.0, timeout_s=1e9)
         connection.note_message(0.0)
-        super().__init__(NodeSpec(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
+        super().__init__(
+            NodeSpec(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4),
+            Peers(connection),
+            Downstream(),
+            None,
+        )
         self.cluster, self.upstream, self.connection = cluster, upstream, connection
         self.part = Participant(self, slowdown=1.0)
         self.alive = True
@@ -130,7 +148,11 @@ class Node(Ports):
     # ports
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
-        return super().up(message, payload, at_s) if self.upstream and self.cluster.nodes[self.upstream].alive else None
+        return (
+            super().up(message, payload, at_s)
+            if self.upstream and self.cluster.nodes[self.upstream].alive
+            else None
+        )
 
     def take_joules(self, compute_s: float) -> float:
         return compute_s
@@ -148,28 +170,50 @@ class Node(Ports):
         given = self.cluster.job
         num_clients, optimum_of = given.data.num_clients, self.cluster.optimum
         if given.stragglers is None or given.stragglers.rule != "coded":
-            return ((1 - (1 - given.local.learning_rate) ** tau) * (optimum_of(part) - start)).astype(np.float32)
+            return (
+                (1 - (1 - given.local.learning_rate) ** tau) * (optimum_of(part) - start)
+            ).astype(np.float32)
+
         shares = np.array([examples(client) for client in range(num_clients)], np.float64)
-        factors = make_encoding(num_clients, given.stragglers.tolerated)[part] * shares / shares.sum()
-        moved = (1 - (1 - given.local.learning_rate) ** tau) * np.stack([optimum_of(client) - start for client in range(num_clients)])
+        factors = (
+            make_encoding(num_clients, given.stragglers.tolerated)[part] * shares / shares.sum()
+        )
+        moved = (1 - (1 - given.local.learning_rate) ** tau) * np.stack(
+            [optimum_of(client) - start for client in range(num_clients)]
+        )
         return np.asarray(factors @ moved).astype(np.float32)
 
     def _compute(self, task: TrainingTask) -> TrainingResult | None:
         match task:
             case Prepare(job=given):
-                self.client, self.folder = task.client, Path(given.folder) / self.name if given.folder else None
+                self.client, self.folder = (
+                    task.client,
+                    Path(given.folder) / self.name if given.folder else None,
+                )
                 if given.secure_aggregation:
                     self.cluster.num_starts += 1
-                    self.masker = Masker(SIZE, np.random.default_rng([task.client + 1, self.cluster.num_starts]).bytes)
-                self.exchange, self.server = UpdateCodec(given, SIZE, SIZE, task.client + 1), Aggregation(given, SIZE, task.role)
+                    self.masker = Masker(
+                        SIZE,
+                        np.random.default_rng([task.client + 1, self.cluster.num_starts]).bytes,
+                    )
+                self.exchange, self.server = (
+                    UpdateCodec(given, SIZE, SIZE, task.client + 1),
+                    Aggregation(given, SIZE, task.role),
+                )
                 num_examples = examples(task.client) if task.client >= 0 else 0
-                prepared = Prepared(number=task.number, num_parameters=SIZE, num_examples=num_examples)
+                prepared = Prepared(
+                    number=task.number, num_parameters=SIZE, num_examples=num_examples
+                )
                 prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
                 if task.role not in {"root", "observer"}:
                     return prepared
-                prepared = msgspec.structs.replace(prepared, initial_loss=self.cluster.test_loss(np.zeros(SIZE)))
+                prepared = msgspec.structs.replace(
+                    prepared, initial_loss=self.cluster.test_loss(np.zeros(SIZE))
+                )
                 base = BASE if given.clients_need_base else None
-                prepared = msgspec.structs.replace(prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base)
+                prepared = msgspec.structs.replace(
+                    prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base
+                )
                 if task.role != "root" or self.folder is None:
                     return prepared
                 self.server.restore(self.folder)
@@ -184,9 +228,13 @@ class Node(Ports):
                 update = self._update(start, order.tau, part)
                 self.cluster.updates.append((order.round, self.name, update))
                 if self.cluster.job.secure_aggregation:
-                    written = EncodedUpdate(payload=self.masker.mask(update, order.round, order.sealed))
+                    written = EncodedUpdate(
+                        payload=self.masker.mask(update, order.round, order.sealed)
+                    )
                 else:
-                    written = self.exchange.write(update, None, number=order.round, sent_round=task.sent_round)
+                    written = self.exchange.write(
+                        update, None, number=order.round, sent_round=task.sent_round
+                    )
                 loss = float(np.square(start - optimum(self.client)).sum() / 2)
                 header = UpdateHeader(
                     client=self.name,
@@ -197,15 +245,24 @@ class Node(Ports):
                 )
                 contribution = Contribution(header=header, parameters=written.parameters)
                 return LocalDone(
-                    contribution=contribution, payload=written.payload, compute_s=order.tau * STEP_S, base_digest=self.base_digest
+                    contribution=contribution,
+                    payload=written.payload,
+                    compute_s=order.tau * STEP_S,
+                    base_digest=self.base_digest,
                 )
             case Decode():
                 assert self.exchange is not None
-                decoded = read_masked(task, SIZE) if self.cluster.job.secure_aggregation else self.exchange.read(task)
+                decoded = (
+                    read_masked(task, SIZE)
+                    if self.cluster.job.secure_aggregation
+                    else self.exchange.read(task)
+                )
                 self.read.append(decoded)
                 return decoded
             case Unmask():
-                return self._compute(msgspec.structs.replace(task.masked, updates=(unmask_mean(task, SIZE),)))
+                return self._compute(
+                    msgspec.structs.replace(task.masked, updates=(unmask_mean(task, SIZE),))
+                )
             case Aggregate():
                 assert self.server is not None
                 assert self.exchange is not None
@@ -213,7 +270,9 @@ class Node(Ports):
                 self.cluster.trajectory.append((self.name, combined.weights))
                 return Aggregated(weights=combined.weights, epsilon=combined.epsilon)
             case Encode():
-                return self.exchange.write(task.weights - task.start, None, number=task.round, sent_round=task.sent_round)
+                return self.exchange.write(
+                    task.weights - task.start, None, number=task.round, sent_round=task.sent_round
+                )
             case Evaluate():
                 return Evaluated(accuracy=0.5, test_loss=self.cluster.test_loss(task.weights))
             case AnswerMasking():
@@ -224,13 +283,19 @@ class Node(Ports):
                     state = receive(state, message)
                 weights = state.vector.copy()
                 for _ in range(task.tau):
-                    weights -= self.cluster.job.local.learning_rate * (weights - self.cluster.optimum(self.client))
+                    weights -= self.cluster.job.local.learning_rate * (
+                        weights - self.cluster.optimum(self.client)
+                    )
                 loss = float(np.square(state.vector - optimum(self.client)).sum() / 2)
-                return GossipDone(state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S)
+                return GossipDone(
+                    state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S
+                )
             case Assess():
                 self.cluster.trajectory.append((self.name, compute_consensus(task.states)))
                 self.cluster.mass.append(sum(state.weight for state in task.states))
-                return Evaluated(accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
+                return Evaluated(
+                    accuracy=0.5, consensus_distance=compute_consensus_distance(task.states)
+                )
             case Save():
                 if self.folder is not None and self.server is not None:
                     self.server.save(task, self.folder)
@@ -256,7 +321,9 @@ class Cluster:
         self.mass: list[float] = []
         """Sum of the peers' weights, each time that they were assessed."""
         self.lose: Callable[[str, str, Message], bool] = lambda source, target, message: False
-        self.link_s: Callable[[str, str, list[bytes | memoryview]], float] = lambda source, target, frames: LINK_S
+        self.link_s: Callable[[str, str, list[bytes | memoryview]], float] = (
+            lambda source, target, frames: LINK_S
+        )
         """(from, to, frames) -> how long they are under way."""
         self.optimum: Callable[[int], np.ndarray] = optimum
         self.test_loss: Callable[[np.ndarray], float] = loss_on_test_split
@@ -272,15 +339,28 @@ class Cluster:
         places = assign_roles(self.job, self.upstreams, dict.fromkeys(self.upstreams, ""))
         for name in names or places:
             place = places[name]
-            message = FitStart(request_id=1, job=self.job, role=place.role, clients=place.clients, client=place.client)
+            message = FitStart(
+                request_id=1,
+                job=self.job,
+                role=place.role,
+                clients=place.clients,
+                client=place.client,
+            )
             self.deliver(SESSION.decode(), name, "down", seal(message, Payload()))
             if self.job.facts is not None and place.role == "root":
-                self.deliver(SESSION.decode(), name, "down", to_frames(Weights(request_id=1, job=self.job.name), [BASE[:SIZE], BASE]))
+                self.deliver(
+                    SESSION.decode(),
+                    name,
+                    "down",
+                    to_frames(Weights(request_id=1, job=self.job.name), [BASE[:SIZE], BASE]),
+                )
 
     def spoil(self, name: str, change: Callable[[Any], Any]) -> None:
         """Change the bodies of a node's replies."""
         send = self.nodes[name].up
-        self.nodes[name].up = lambda sent, *rest: send(replace(sent, body=change(sent.body)) if isinstance(sent, Reply) else sent, *rest)
+        self.nodes[name].up = lambda sent, *rest: send(
+            replace(sent, body=change(sent.body)) if isinstance(sent, Reply) else sent, *rest
+        )
 
     def kill(self, name: str) -> None:
         """End a node's process. Its state is lost."""
@@ -291,9 +371,15 @@ class Cluster:
         self.nodes[name] = Node(self, name, self.upstreams[name])
 
     def run(self, until_s: float = 100.0) -> FitReport:
-        """Advance the time until no events are left, or to `until_s`. Returns the server's report."""
+        """Advance the time until no events are left, or to `until_s`.
+
+        Returns the server's report.
+        """
         while True:
-            tick_s, node = min(((node.part.next_tick_at_s, node) for node in self.nodes.values() if node.alive), key=lambda pair: pair[0])
+            tick_s, node = min(
+                ((node.part.next_tick_at_s, node) for node in self.nodes.values() if node.alive),
+                key=lambda pair: pair[0],
+            )
             event_s = self._events[0][0] if self._events else np.inf
             if min(tick_s, event_s) > until_s:
                 break
@@ -303,34 +389,43 @@ class Cluster:
             else:
                 self.now_s = max(self.now_s, tick_s)
                 self.perform(node, node.part.tick(self.now_s))
-                if node.part.next_tick_at_s <= self.now_s:  # still due: it must have been told so by another event
+                # Still due: it must have been told so by another event.
+                if node.part.next_tick_at_s <= self.now_s:
                     self.now_s += 1e-3
+
         self.now_s = until_s
         return self.report()
 
     def report(self) -> FitReport:
         """The server's report."""
         places = assign_roles(self.job, self.upstreams, dict.fromkeys(self.upstreams, ""))
-        root = next(self.nodes[name] for name, place in places.items() if place.role in {"root", "observer"})
+        root = next(
+            self.nodes[name] for name, place in places.items() if place.role in {"root", "observer"}
+        )
         player = root.part.role
         assert player is not None
         return player.report(1, 0)
 
-    def deliver(self, source: str, target: str, side: str, frames: list[bytes | memoryview]) -> None:
+    def deliver(
+        self, source: str, target: str, side: str, frames: list[bytes | memoryview]
+    ) -> None:
         """Deliver frames after the link's delay, unless they are lost."""
 
         def arrive() -> None:
             message, payload = unseal([bytes(frame) for frame in frames])
             if side == "down" and source in self.nodes:
-                self.nodes[source].connection.forget(getattr(message, "request_id", -1))  # as its Ack or a lost connection would
+                # As its Ack or a lost connection would.
+                self.nodes[source].connection.forget(getattr(message, "request_id", -1))
             if self.lose(source, target, unwrap(message)):
                 return
             if target == SESSION.decode():
                 self.inbox.append((source, message))
                 return
+
             node = self.nodes[target]
             if not node.alive:
                 return
+
             event = Received(
                 source="up" if side == "up" else "down",
                 message=message,
@@ -357,7 +452,11 @@ class Cluster:
                     self._train(node, instruction)  # type: ignore[arg-type]
 
     def _train(self, node: Node, task: TrainingTask) -> None:
-        takes_s = getattr(task, "order", task).tau * STEP_S if isinstance(task, LocalSteps | GossipSteps) else 1e-3
+        takes_s = (
+            getattr(task, "order", task).tau * STEP_S
+            if isinstance(task, LocalSteps | GossipSteps)
+            else 1e-3
+        )
         takes_s = self.evaluation_s if isinstance(task, Evaluate) else takes_s
 
         def finish() -> None:
@@ -366,7 +465,9 @@ class Cluster:
                 return
             result = node.compute(task)
             if result is not None:
-                self.perform(node, node.part.on_done(replace(result, number=task.number), self.now_s))
+                self.perform(
+                    node, node.part.on_done(replace(result, number=task.number), self.now_s)
+                )
 
         self.at(self.now_s + takes_s, finish)
 

@@ -1,4 +1,6 @@
-"""Nodes shared by all live tests of training jobs, because starting processes that import torch takes most of their time."""
+"""Nodes shared by all live tests of training jobs, because starting processes that import torch
+takes most of their time.
+"""
 
 from __future__ import annotations
 
@@ -22,5 +24,7 @@ def state_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def cluster(digits_model: Path, state_dir: Path) -> Iterator[RunningNodes]:
     """Cloud, edge and three devices. A test that kills a node must restart it."""
     access = TrainingAccess(state_dir=str(state_dir))
-    with launch_nodes(Topology(), digits_model, preload=False, num_devices=3, training=access) as running:
+    with launch_nodes(
+        Topology(), digits_model, preload=False, num_devices=3, training=access
+    ) as running:
         yield running

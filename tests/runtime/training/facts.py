@@ -1,4 +1,6 @@
-"""Jobs of small networks for digits, as nodes get them, without the time that it takes to build a model."""
+"""Jobs of small networks for digits, as nodes get them, without the time that it takes to build a
+model.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,18 @@ from drlctl.runtime.training.common.tasks import Prepare
 def add_facts(job: FitJob) -> FitJob:
     """The job with the facts of its `network`."""
     exits = tuple(range(len(job.network.arguments.get("exits", [0]))))
-    facts = ModelFacts(version="", input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"), outputs=exits)
+    facts = ModelFacts(
+        version="", input=TensorSpec(shape=(1, 1, 64, 64), dtype="uint8"), outputs=exits
+    )
     job = replace(job, facts=facts, data=replace(job.data, classes=tuple("0123456789")))
     weights, frozen = draw_first_weights(job)
     num_trained = flat.count_trainable(make_job_network(job))
-    return replace(job, facts=replace(facts, num_trained=num_trained, num_parameters=weights.size, num_frozen=frozen.size))
+    return replace(
+        job,
+        facts=replace(
+            facts, num_trained=num_trained, num_parameters=weights.size, num_frozen=frozen.size
+        ),
+    )
 
 
 def draw_first_weights(job: FitJob) -> tuple[np.ndarray, np.ndarray]:

@@ -20,9 +20,13 @@ def open_session(cluster: RunningNodes, job: FitJob) -> Iterator[FitSession]:
     """
     devices = [name for name in cluster.upstreams if name not in cluster.upstreams.values()]
     left_out = devices[job.data.num_clients :]
-    upstreams = {name: upstream for name, upstream in cluster.upstreams.items() if name not in left_out}
+    upstreams = {
+        name: upstream for name, upstream in cluster.upstreams.items() if name not in left_out
+    }
     job = add_facts(job)
-    with FitSession(job, assign_roles(job, upstreams, cluster.addresses), start=draw_first_weights(job)) as session:
+    with FitSession(
+        job, assign_roles(job, upstreams, cluster.addresses), start=draw_first_weights(job)
+    ) as session:
         try:
             yield session
         finally:

@@ -1,4 +1,6 @@
-"""A small added model, and three clients with different classes of their own, for tests of jobs on own data."""
+"""A small added model, and three clients with different classes of their own, for tests of jobs on
+own data.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,11 @@ from torch import nn
 
 FACTORY = f"{__name__}:Shades"
 COLOURS = {"red": (200, 40, 40), "green": (40, 200, 40), "blue": (40, 40, 200)}
-STOCK = {"device-0": ("red", "green", "blue"), "device-1": ("green", "blue"), "device-2": ("red", "green")}
+STOCK = {
+    "device-0": ("red", "green", "blue"),
+    "device-1": ("green", "blue"),
+    "device-2": ("red", "green"),
+}
 MEAN, STD = (0.1, 0.2, 0.3), (0.5, 0.4, 0.3)
 
 
@@ -29,7 +35,14 @@ class Shades(nn.Module):
 
 def in_sequence() -> nn.Sequential:
     """A network that split learning can cut, also before a layer that works in place."""
-    return nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.ReLU(inplace=True), nn.Flatten(), nn.Dropout(0.3), nn.Linear(144, 3))
+    return nn.Sequential(
+        nn.Conv2d(3, 4, 3),
+        nn.BatchNorm2d(4),
+        nn.ReLU(inplace=True),
+        nn.Flatten(),
+        nn.Dropout(0.3),
+        nn.Linear(144, 3),
+    )
 
 
 def paint_shops(folder: Path) -> dict[str, Path]:
@@ -40,7 +53,9 @@ def paint_shops(folder: Path) -> dict[str, Path]:
             for index in range(15):
                 path = folder / shop / ("train" if index < 12 else "test") / name / f"{index}.png"
                 path.parent.mkdir(parents=True, exist_ok=True)
-                Image.fromarray((COLOURS[name] + rng.integers(-40, 40, (8, 8, 3))).astype(np.uint8)).save(path)
+                Image.fromarray(
+                    (COLOURS[name] + rng.integers(-40, 40, (8, 8, 3))).astype(np.uint8)
+                ).save(path)
     return {shop: folder / shop for shop in STOCK}
 
 
@@ -51,12 +66,17 @@ def plain_replies(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, fl
     network.load_state_dict(state)
     images, labels = plain_examples(folder / "test")
     logits = network.eval()(images)["logits"]
-    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(logits, labels).item()
+    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(
+        logits, labels
+    ).item()
 
 
 def plain_examples(folder: Path) -> tuple[torch.Tensor, torch.Tensor]:
     """The images [N, 3, 8, 8] as the networks take them, and their labels."""
     files = sorted(folder.glob("*/*.png"))
-    images = torch.tensor((np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD, dtype=torch.float32)
+    images = torch.tensor(
+        (np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD,
+        dtype=torch.float32,
+    )
     labels = torch.tensor([list(COLOURS).index(file.parent.name) for file in files])
     return images.permute(0, 3, 1, 2).contiguous(), labels

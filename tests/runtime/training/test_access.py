@@ -52,18 +52,32 @@ def access(tmp_path: Path) -> TrainingAccess:
         folder.mkdir(parents=True)
     (state / "link").symlink_to(outside)
     (state / "loop").symlink_to(state / "loop")
-    return TrainingAccess(networks=("mine:network",), data={"cifar": "/data/cifar-10", "base": "/runs/base"}, state_dir=str(state))
+    return TrainingAccess(
+        networks=("mine:network",),
+        data={"cifar": "/data/cifar-10", "base": "/runs/base"},
+        state_dir=str(state),
+    )
 
 
 @pytest.mark.parametrize(
-    "name", ["os:mkdir", "drlctl.runtime.node.launch:Process", "drlctl.runtime.models.networks.cells:cell_network", "mine:network2", ""]
+    "name",
+    [
+        "os:mkdir",
+        "drlctl.runtime.node.launch:Process",
+        "drlctl.runtime.models.networks.cells:cell_network",
+        "mine:network2",
+        "",
+    ],
 )
 def test_networks_are_allowed_by_their_full_names(access: TrainingAccess, name: str) -> None:
     with pytest.raises(NotAllowed, match="--allow-network"):
         access.resolve(FitJob(network=NetworkSpec(factory=name)))
 
 
-@pytest.mark.parametrize("name", ["..", "../outside", "earlier/../../outside", "/etc", "link", "link/x", "loop", ".", "a\0b"])
+@pytest.mark.parametrize(
+    "name",
+    ["..", "../outside", "earlier/../../outside", "/etc", "link", "link/x", "loop", ".", "a\0b"],
+)
 def test_state_is_below_its_folder(access: TrainingAccess, name: str) -> None:
     """For reading and writing."""
     with pytest.raises(NotAllowed, match="folder for jobs"):
@@ -95,7 +109,10 @@ def test_without_settings_there_are_the_projects_networks_and_digits() -> None:
 
 def test_nodes_that_are_started_for_jobs_allow_these_and_no_others() -> None:
     """The name of each path is the path itself."""
-    jobs = (FitJob(data=DataSpec(source="a.npz")), FitJob(network=NetworkSpec(factory="mine:network")))
+    jobs = (
+        FitJob(data=DataSpec(source="a.npz")),
+        FitJob(network=NetworkSpec(factory="mine:network")),
+    )
     access = make_access(jobs)
     assert [access.resolve(job) for job in jobs] == list(jobs)
     assert access.networks == ("mine:network",)
@@ -112,6 +129,13 @@ def test_nothing_that_is_refused_is_imported(tmp_path: Path) -> None:
         "TrainingAccess().resolve(FitJob(network=NetworkSpec(factory='trap:network')))\n"
     )
     root = str(Path(__file__).parents[3])
-    ran = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env={"PYTHONPATH": root}, capture_output=True, text=True, check=False)
+    ran = subprocess.run(
+        [sys.executable, "-c", code],
+        cwd=tmp_path,
+        env={"PYTHONPATH": root},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert "NotAllowed" in ran.stderr
     assert not (tmp_path / "sprung").exists()

@@ -1,4 +1,7 @@
-"""One suite of faults for every architecture, with real trainers in virtual time. `Wires.run` fails if a job hangs."""
+"""One suite of faults for every architecture, with real trainers in virtual time.
+
+`Wires.run` fails if a job hangs.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,9 @@ JOBS: dict[str, dict[str, Any]] = {
     "local": {"architecture": "local"},
 }
 VICTIM = "device-1"
-KINDS = [kind if kind == "federated" else pytest.param(kind, marks=pytest.mark.long) for kind in JOBS]
+KINDS = [
+    kind if kind == "federated" else pytest.param(kind, marks=pytest.mark.long) for kind in JOBS
+]
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", KINDS)]
 
 
@@ -67,13 +72,20 @@ def finish(nodes: Wires) -> FitReport:
 
 
 def assert_undisturbed(kind: str, nodes: Wires) -> None:
-    """Gossip depends on the order of arrival. So does the choice of coded updates, whose sums differ by rounding."""
+    """Gossip depends on the order of arrival.
+
+    So does the choice of coded updates, whose sums differ by rounding.
+    """
     weights, expected = undisturbed(kind)
     report = finish(nodes)
     assert len(report.records[-1].clients) == len(expected.records[-1].clients)
     if kind != "gossip":
-        np.testing.assert_allclose(nodes.weights, weights, rtol=0, atol=1e-4 if kind == "coded" else 0)
-        assert report.records[-1].test_loss == pytest.approx(expected.records[-1].test_loss, rel=1e-4)
+        np.testing.assert_allclose(
+            nodes.weights, weights, rtol=0, atol=1e-4 if kind == "coded" else 0
+        )
+        assert report.records[-1].test_loss == pytest.approx(
+            expected.records[-1].test_loss, rel=1e-4
+        )
 
 
 def run_to_first_call(nodes: Wires) -> None:
@@ -85,7 +97,9 @@ def test_lost_and_repeated_messages_change_nothing(kind: str) -> None:
     rng = random.Random(0)
     with wires(small_job(kind, round_deadline_s=2000.0, join_deadline_s=2000.0)) as nodes:
         run_to_first_call(nodes)
-        nodes.fate = lambda source, *_: 0 if source == VICTIM and nodes.at_s < 1 else rng.choice((0, 1, 1, 2))
+        nodes.fate = lambda source, *_: (
+            0 if source == VICTIM and nodes.at_s < 1 else rng.choice((0, 1, 1, 2))
+        )
         assert_undisturbed(kind, nodes)
 
 
@@ -118,10 +132,16 @@ def test_a_job_finishes_without_a_killed_client(kind: str) -> None:
 def test_a_job_fails_with_a_reason_if_no_client_replies(kind: str, heartbeats: bool) -> None:
     with wires(small_job(kind, step_deadline_s=1.0, round_deadline_s=10.0)) as nodes:
         run_to_first_call(nodes)
-        nodes.fate = lambda source, _, message: int(not source.startswith("device") or (heartbeats and isinstance(message, Join)))
+        nodes.fate = lambda source, _, message: int(
+            not source.startswith("device") or (heartbeats and isinstance(message, Join))
+        )
         report = nodes.run()
+
     assert report.phase == "failed"
-    assert any(reason in report.message for reason in ("no quorum", "from 3 clients", "no client uploaded", "every peer is silent"))
+    assert any(
+        reason in report.message
+        for reason in ("no quorum", "from 3 clients", "no client uploaded", "every peer is silent")
+    )
 
 
 @pytest.mark.parametrize("name", [VICTIM, "edge", "cloud"])
@@ -158,8 +178,14 @@ def test_invalid_tensors_of_a_client_never_reach_the_weights(kind: str, fault: s
 def test_a_device_sends_examples_or_activations_only_in_the_job_that_needs_them(kind: str) -> None:
     """Whatever its edge calls for."""
     with wires(small_job(kind)) as nodes:
-        for number, (body, needed_by) in enumerate([(Wanted(first=0), "centralised"), (SplitStep(round=0, step=0, leg="part"), "split")]):
-            nodes.hand(VICTIM, b"", Call(job="j", client=VICTIM, id=(b"evil", number), within_s=9.0, body=body))
+        for number, (body, needed_by) in enumerate(
+            [(Wanted(first=0), "centralised"), (SplitStep(round=0, step=0, leg="part"), "split")]
+        ):
+            nodes.hand(
+                VICTIM,
+                b"",
+                Call(job="j", client=VICTIM, id=(b"evil", number), within_s=9.0, body=body),
+            )
             reply, payload = unseal(nodes._queue[-1][2])
             assert ("accepts no" in reply.error) == (kind != needed_by)
             assert bool(payload.frames) == (kind == needed_by == "centralised")

@@ -1,4 +1,6 @@
-"""What an edge can make a device do with invitations, and how long a node stays in a job without its trainer."""
+"""What an edge can make a device do with invitations, and how long a node stays in a job without
+its trainer.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +18,21 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, make_keys
-from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart, Message
-from drlctl.runtime.training.common.invitations import VALID_S, Terms, read_invitation, sign_invitation
+from drlctl.runtime.messages import (
+    DataSpec,
+    Enrolment,
+    FitInvite,
+    FitJob,
+    FitQuery,
+    FitStart,
+    Message,
+)
+from drlctl.runtime.training.common.invitations import (
+    VALID_S,
+    Terms,
+    read_invitation,
+    sign_invitation,
+)
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Prepare
 from drlctl.runtime.training.participant import ORPHANED_S, Participant
@@ -25,7 +40,9 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.keys import allow
 
 TRAINER, EDGE, STRANGER = (OwnKey(bytes([number]) * 32) for number in (1, 2, 3))
-JOB = FitJob(name="j", model="products", data=DataSpec(source="stock", partition="own", num_clients=1))
+JOB = FitJob(
+    name="j", model="products", data=DataSpec(source="stock", partition="own", num_clients=1)
+)
 
 
 def participant(keys: Path) -> Participant:
@@ -36,19 +53,34 @@ def participant(keys: Path) -> Participant:
     up.note_message(0.0)
     down = Downstream()
     down.register(b"downstream", 0.0)
-    ports = Ports(NodeSpec(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
+    ports = Ports(
+        NodeSpec(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4),
+        Peers(up),
+        down,
+        None,
+    )
     return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
 
 
-def invitation(key: OwnKey | None = TRAINER, job: FitJob = JOB, age_s: float = 0.0, client: str = "shop") -> FitInvite:
+def invitation(
+    key: OwnKey | None = TRAINER, job: FitJob = JOB, age_s: float = 0.0, client: str = "shop"
+) -> FitInvite:
     return sign_invitation(Terms(job=job, clients=(client,), signed_at_s=time.time() - age_s), key)
 
 
-def hand(node: Participant, message: Message, at_s: float = 0.0, source: Source = "up", peer: bytes = b"") -> list[Instruction]:
-    return node.on_message(Received(source=source, peer=peer, message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
+def hand(
+    node: Participant, message: Message, at_s: float = 0.0, source: Source = "up", peer: bytes = b""
+) -> list[Instruction]:
+    return node.on_message(
+        Received(
+            source=source, peer=peer, message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s
+        )
+    )
 
 
-def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signed(tmp_path: Path) -> None:
+def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signed(
+    tmp_path: Path,
+) -> None:
     """The others do not end its job either."""
     device = participant(tmp_path)
     assert [one.job for one in hand(device, invitation()) if isinstance(one, Prepare)] == [JOB]
@@ -62,7 +94,12 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
         ("clock", invitation(job=other, age_s=2 * VALID_S)),
         ("clock", invitation(job=other, age_s=-2 * VALID_S)),
         ("their names", replace(invitation(), job="other")),
-        ("own data", invitation(job=FitJob(name="other", architecture="centralised", data=DataSpec(source="stock")))),
+        (
+            "own data",
+            invitation(
+                job=FitJob(name="other", architecture="centralised", data=DataSpec(source="stock"))
+            ),
+        ),
         ("no client", invitation(job=other, client="another shop")),
     ]
     for reason, invite in refused:
@@ -85,7 +122,9 @@ def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("job", "stays"), [(JOB, False), (FitJob(name="j"), True)])
-def test_a_node_leaves_a_job_on_own_data_when_its_trainer_has_gone(tmp_path: Path, job: FitJob, stays: bool) -> None:
+def test_a_node_leaves_a_job_on_own_data_when_its_trainer_has_gone(
+    tmp_path: Path, job: FitJob, stays: bool
+) -> None:
     node = participant(tmp_path)
     hand(node, FitStart(request_id=1, job=job, role="client"), source="down")
     hand(node, FitQuery(request_id=2, job="j"), ORPHANED_S, "down")
@@ -99,10 +138,18 @@ def test_an_edge_passes_on_each_new_signature(tmp_path: Path) -> None:
     edge = participant(tmp_path)
 
     def is_passed_on(invite: FitInvite) -> bool:
-        return any(isinstance(one, Send) and one.peer == b"downstream" for one in hand(edge, invite, source="down", peer=b"session"))
+        return any(
+            isinstance(one, Send) and one.peer == b"downstream"
+            for one in hand(edge, invite, source="down", peer=b"session")
+        )
 
     first = invitation(age_s=60.0)
     assert is_passed_on(first)
-    hand(edge, Enrolment(job="j", client="shop", error="no such data"), source="down", peer=b"downstream")
+    hand(
+        edge,
+        Enrolment(job="j", client="shop", error="no such data"),
+        source="down",
+        peer=b"downstream",
+    )
     assert not is_passed_on(first)
     assert is_passed_on(invitation())

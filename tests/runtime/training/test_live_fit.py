@@ -9,7 +9,15 @@ import msgspec
 import pytest
 
 from drlctl.runtime.errors import InvalidInput, RoundFailed
-from drlctl.runtime.messages import DataSpec, FitJob, FitReport, LocalSpec, NetworkSpec, RoundRecord, TauSpec
+from drlctl.runtime.messages import (
+    DataSpec,
+    FitJob,
+    FitReport,
+    LocalSpec,
+    NetworkSpec,
+    RoundRecord,
+    TauSpec,
+)
 from drlctl.runtime.node.launch import RunningNodes
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.training.live import open_session
@@ -42,14 +50,20 @@ def test_what_no_node_can_do_is_refused_with_its_reason(cluster: RunningNodes) -
 
 
 def test_a_session_decides_tau_while_the_job_runs(cluster: RunningNodes) -> None:
-    """Later rounds take that number of steps. Values out of range, and jobs with another rule, are refused."""
-    job = msgspec.structs.replace(JOB, name="decided", rounds=3, tau=TauSpec(rule="decided", tau=1, max_tau=10))
+    """Later rounds take that number of steps.
+
+    Values out of range, and jobs with another rule, are refused.
+    """
+    job = msgspec.structs.replace(
+        JOB, name="decided", rounds=3, tau=TauSpec(rule="decided", tau=1, max_tau=10)
+    )
     with open_session(cluster, job) as session:
         session.start()
         session.set_tau(4)
         report = session.run(timeout_s=60.0)
         with pytest.raises(InvalidInput, match=r"1\.\.10, got 'decided' and 11"):
             session.set_tau(11)
+
     taus = [record.tau for record in report.records]
     assert set(taus) <= {1, 4}
     assert taus[-1] == 4
@@ -58,7 +72,10 @@ def test_a_session_decides_tau_while_the_job_runs(cluster: RunningNodes) -> None
 
 
 def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path) -> None:
-    """A device and then the server are killed and restarted. Every round has one record, and the device takes part again."""
+    """A device and then the server are killed and restarted.
+
+    Every round has one record, and the device takes part again.
+    """
     job = msgspec.structs.replace(JOB, folder="killed")
     killed: list[str] = []
 
@@ -83,14 +100,22 @@ def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path
     full = 4 * ready["cloud"].num_parameters
     for record in report.records:
         assert record.down_bytes[0] > full * len(record.clients)
-        assert 0 < record.up_bytes[0] < 0.5 * full * len(record.clients)  # a tenth of the values, with their indices
+        # A tenth of the values, with their indices.
+        assert 0 < record.up_bytes[0] < 0.5 * full * len(record.clients)
         assert record.device_joules > 0
-    assert {path.name for path in (state_dir / "killed").iterdir()} == {"cloud", "device", "device-1", "device-2"}
+    assert {path.name for path in (state_dir / "killed").iterdir()} == {
+        "cloud",
+        "device",
+        "device-1",
+        "device-2",
+    }
 
 
 def test_masked_rounds_of_three_are_unmasked(cluster: RunningNodes) -> None:
     """The record has the cost of masking."""
-    job = msgspec.structs.replace(MASKED, name="masked", rounds=1, round_deadline_s=100.0, step_deadline_s=30.0)
+    job = msgspec.structs.replace(
+        MASKED, name="masked", rounds=1, round_deadline_s=100.0, step_deadline_s=30.0
+    )
     with open_session(cluster, job) as session:
         session.start()
         (record,) = session.run(timeout_s=120.0).records
@@ -101,11 +126,21 @@ def test_masked_rounds_of_three_are_unmasked(cluster: RunningNodes) -> None:
 
 
 def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
-    """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason.
+    """One of three devices is killed.
 
-    The deadlines are short, so that the job fails soon. A busy host may miss them, so the test needs no round to succeed.
+    The sum of the other two stays masked, and the job fails with the reason.
+
+    The deadlines are short, so that the job fails soon. A busy host may miss them, so the test
+    needs no round to succeed.
     """
-    job = msgspec.structs.replace(MASKED, name="killed", rounds=1000, round_deadline_s=4.0, step_deadline_s=2.0, max_failed_rounds=2)
+    job = msgspec.structs.replace(
+        MASKED,
+        name="killed",
+        rounds=1000,
+        round_deadline_s=4.0,
+        step_deadline_s=2.0,
+        max_failed_rounds=2,
+    )
 
     def on_record(record: RoundRecord, report: FitReport) -> None:
         assert record.clients == ("device", "device-1", "device-2")

@@ -11,10 +11,14 @@ from drlctl.runtime.messages import RoundRecord, UpdateHeader
 from drlctl.runtime.training.aggregation.update import Update
 
 
-def update_of(delta: Sequence[float] | np.ndarray, client: str = "a", num_examples: int = 1, round_: int = 0) -> Update:
+def update_of(
+    delta: Sequence[float] | np.ndarray, client: str = "a", num_examples: int = 1, round_: int = 0
+) -> Update:
     """One client's update."""
     return Update(
-        header=UpdateHeader(client=client, round=round_, num_examples=num_examples, metrics={"loss": 1.0}),
+        header=UpdateHeader(
+            client=client, round=round_, num_examples=num_examples, metrics={"loss": 1.0}
+        ),
         delta=np.asarray(delta, np.float32),
     )
 
@@ -22,12 +26,19 @@ def update_of(delta: Sequence[float] | np.ndarray, client: str = "a", num_exampl
 def updates_of(deltas: np.ndarray, num_examples: Sequence[int] | None = None) -> list[Update]:
     """One update per row, with clients named by row."""
     counts = [1] * len(deltas) if num_examples is None else num_examples
-    return [update_of(row, f"client-{index:03d}", count) for index, (row, count) in enumerate(zip(deltas, counts, strict=True))]
+    return [
+        update_of(row, f"client-{index:03d}", count)
+        for index, (row, count) in enumerate(zip(deltas, counts, strict=True))
+    ]
 
 
-def estimate_of(num_examples: int, rho: float, beta: float, gradient: Sequence[float] | np.ndarray) -> Update:
+def estimate_of(
+    num_examples: int, rho: float, beta: float, gradient: Sequence[float] | np.ndarray
+) -> Update:
     """An update with a client's estimates for adaptive tau."""
-    return msgspec.structs.replace(update_of([0.0], num_examples=num_examples), estimate=(rho, beta, np.asarray(gradient)))
+    return msgspec.structs.replace(
+        update_of([0.0], num_examples=num_examples), estimate=(rho, beta, np.asarray(gradient))
+    )
 
 
 def record_of(number: int, tau: int, test_loss: float, **changes: object) -> RoundRecord:

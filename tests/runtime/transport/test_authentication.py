@@ -12,7 +12,14 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import insert_key, split_address
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
-from drlctl.runtime.transport.sockets import CURVE_BYTES, PART_BYTES, Context, Dealer, Poller, Router
+from drlctl.runtime.transport.sockets import (
+    CURVE_BYTES,
+    PART_BYTES,
+    Context,
+    Dealer,
+    Poller,
+    Router,
+)
 from tests.keys import allow, revoke
 from tests.runtime.live_helpers import wait_until
 
@@ -33,13 +40,19 @@ def folders(tmp_path: Path) -> dict[str, Path]:
 @pytest.fixture
 def router(folders: dict[str, Path]) -> Iterator[Router]:
     """A server with keys."""
-    with Context(str(folders["server"])) as context, contextlib.closing(context.open_router()) as opened:
+    with (
+        Context(str(folders["server"])) as context,
+        contextlib.closing(context.open_router()) as opened,
+    ):
         yield opened
 
 
 @contextlib.contextmanager
 def connected(keys: Path | None, address: str) -> Iterator[Dealer]:
-    with Context(str(keys or "")) as context, contextlib.closing(context.open_dealer(address)) as dealer:
+    with (
+        Context(str(keys or "")) as context,
+        contextlib.closing(context.open_dealer(address)) as dealer,
+    ):
         yield dealer
 
 
@@ -58,26 +71,36 @@ def arrives(dealer: Dealer, router: Router, limit_s: float) -> bool:
 
 
 @pytest.mark.slow
-def test_only_allowed_keys_connect(folders: dict[str, Path], router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_allowed_keys_connect(
+    folders: dict[str, Path], router: Router, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An unknown key, no key, and a server with another key than expected give no connection."""
     with connected(folders["friend"], router.address) as friend:
         assert arrives(friend, router, 5.0)
         assert router.sender is not None
         assert (router.sender.name, router.sender.roles) == ("friend", ("client",))
+
     with connected(folders["stranger"], router.address) as stranger:
         assert not arrives(stranger, router, SHORT_S)
     place = split_address(router.address)[0]
     with connected(None, place) as plain:
         assert not arrives(plain, router, SHORT_S)
-    with connected(folders["friend"], insert_key(place, Keyring(folders["stranger"]).own.public)) as misled:
+
+    with connected(
+        folders["friend"], insert_key(place, Keyring(folders["stranger"]).own.public)
+    ) as misled:
         assert not arrives(misled, router, SHORT_S)
+
     monkeypatch.setenv("DRLCTL_KEYS", str(folders["friend"]))
     with connected(None, router.address) as by_default:
         assert arrives(by_default, router, 5.0)
 
 
 def test_a_key_connects_as_soon_as_it_is_allowed(
-    folders: dict[str, Path], router: Router, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    folders: dict[str, Path],
+    router: Router,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr("drlctl.runtime.keys.keyring.CHECK_S", 600.0)
     with connected(folders["friend"], router.address) as friend:
@@ -89,8 +112,20 @@ def test_a_key_connects_as_soon_as_it_is_allowed(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", [PART_BYTES - CURVE_BYTES, PART_BYTES - 1, PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, MAX_TENSOR_BYTES])
-def test_large_frames_arrive_in_both_directions(folders: dict[str, Path], router: Router, size: int) -> None:
+@pytest.mark.parametrize(
+    "size",
+    [
+        PART_BYTES - CURVE_BYTES,
+        PART_BYTES - 1,
+        PART_BYTES,
+        PART_BYTES + 1,
+        2 * PART_BYTES,
+        MAX_TENSOR_BYTES,
+    ],
+)
+def test_large_frames_arrive_in_both_directions(
+    folders: dict[str, Path], router: Router, size: int
+) -> None:
     """Encryption makes each part longer than it is."""
     frames = [b"header", b"x" * size]
     with connected(folders["friend"], router.address) as friend:
@@ -113,12 +148,16 @@ def test_revocation_ends_connections(folders: dict[str, Path], router: Router) -
 
 
 @pytest.mark.long
-def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(folders: dict[str, Path], router: Router) -> None:
+def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(
+    folders: dict[str, Path], router: Router
+) -> None:
     """Nodes need no restart, neither before they were allowed nor after a revocation."""
     with connected(folders["stranger"], router.address) as client:
         for _ in range(2):
             assert not arrives(client, router, SHORT_S)
-            allow(folders["server"], "stranger", Keyring(folders["stranger"]).own.public, ("client",))
+            allow(
+                folders["server"], "stranger", Keyring(folders["stranger"]).own.public, ("client",)
+            )
             assert arrives(client, router, 5.0)
             revoke(folders["server"], "stranger")
             wait_until(lambda: not client.send([b"question"]), "the end of the connection")
@@ -131,9 +170,16 @@ def test_errors_leave_no_socket_open(folders: dict[str, Path], router: Router) -
     with Context(str(folders["friend"])) as context:
         with pytest.raises(InvalidConfig, match="64 hexadecimal digits"):
             context.open_dealer("tcp://abc@127.0.0.1:7000")
-        with contextlib.closing(context.open_router()), pytest.raises(InvalidConfig, match="only one server"):
+        with (
+            contextlib.closing(context.open_router()),
+            pytest.raises(InvalidConfig, match="only one server"),
+        ):
             context.open_router()
-    with Context(str(folders["friend"])) as context, pytest.raises(InvalidConfig, match="choose another port"):
+
+    with (
+        Context(str(folders["friend"])) as context,
+        pytest.raises(InvalidConfig, match="choose another port"),
+    ):
         context.open_router(router.address)
 
 

@@ -53,7 +53,11 @@ class Forwarder:
                 self.num_connections += 1
                 self._sockets += near, far
                 for source, sink in ((near, far), (far, near)):
-                    self._threads.append(threading.Thread(target=self._pump, args=(source, sink, self.num_connections)))
+                    self._threads.append(
+                        threading.Thread(
+                            target=self._pump, args=(source, sink, self.num_connections)
+                        )
+                    )
                     self._threads[-1].start()
 
     def _pump(self, source: socket.socket, sink: socket.socket, number: int) -> None:
@@ -67,7 +71,9 @@ class Forwarder:
 
 
 @contextlib.contextmanager
-def forwarded(context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool = False) -> Iterator[tuple[Router, Forwarder, Dealer]]:
+def forwarded(
+    context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool = False
+) -> Iterator[tuple[Router, Forwarder, Dealer]]:
     """A router, and a dealer that is connected to it through a proxy."""
     with contextlib.ExitStack() as stack:
         router = stack.enter_context(contextlib.closing(context.open_router()))
@@ -75,7 +81,13 @@ def forwarded(context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool =
         yield (
             router,
             forwarder,
-            stack.enter_context(contextlib.closing(context.open_dealer(forwarder.address, is_watched=True, has_heartbeats=has_heartbeats))),
+            stack.enter_context(
+                contextlib.closing(
+                    context.open_dealer(
+                        forwarder.address, is_watched=True, has_heartbeats=has_heartbeats
+                    )
+                )
+            ),
         )
 
 
@@ -108,7 +120,9 @@ def test_a_forgotten_connection_is_replaced(context: Context) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient")
-def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_frame_on_a_slow_link_is_no_silence(
+    context: Context, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A long transfer does not count as a lost connection, in either direction."""
     monkeypatch.setattr(sockets, "PART_BYTES", 16384)
     frame = bytes(range(256)) * 4096
@@ -128,7 +142,18 @@ def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatc
 @pytest.mark.slow
 def test_frames_of_every_size_arrive_as_they_were_sent(context: Context) -> None:
     """Frames of any size arrive unchanged."""
-    sizes = [0, 1, PART_BYTES - 1, PART_BYTES, 0, PART_BYTES + 1, 2 * PART_BYTES, 3 * PART_BYTES - 1, 0, 2 * PART_BYTES]
+    sizes = [
+        0,
+        1,
+        PART_BYTES - 1,
+        PART_BYTES,
+        0,
+        PART_BYTES + 1,
+        2 * PART_BYTES,
+        3 * PART_BYTES - 1,
+        0,
+        2 * PART_BYTES,
+    ]
     sent = [bytes([index]) * size for index, size in enumerate(sizes)]
     with forwarded(context) as (router, _, dealer):
         for frames in (sent, sent[::-1], sent[3:4], sent[:1]):
@@ -145,15 +170,20 @@ def test_a_watched_connection_without_answers_is_replaced(context: Context) -> N
         peer, _ = delivered(dealer, router, [b"before"])
         while dealer.monitor.wait(0.0):
             dealer.read_change()
+
         assert router.send(peer, [b"answer"])
         wait_until(lambda: dealer.recv() is not None, "the reply")
         for at_s in (0.0, 1000.0):
             dealer.look(10.0, at_s)
+
         assert not dealer.monitor.wait(0.05), "nothing was asked"
         forwarder.forget()
         assert dealer.send([b"question"])
         clock_s = itertools.count(2000)
-        wait_until(lambda: not dealer.look(10.0, next(clock_s)) and forwarder.num_connections > 1, "a second connection")
+        wait_until(
+            lambda: not dealer.look(10.0, next(clock_s)) and forwarder.num_connections > 1,
+            "a second connection",
+        )
         assert delivered(dealer, router, [b"after"])[1] == [b"after"]
 
 
@@ -169,18 +199,24 @@ def test_both_versions_of_ip_work(context: Context, listen: str, host: str) -> N
     skip_without_ipv6()
     with contextlib.closing(context.open_router(f"tcp://{listen}:*")) as router:
         assert router.address.startswith(f"tcp://{listen}:")
-        with contextlib.closing(context.open_dealer(router.address.replace(listen, host))) as dealer:
+        with contextlib.closing(
+            context.open_dealer(router.address.replace(listen, host))
+        ) as dealer:
             assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 
-def test_a_socket_changes_to_ipv6_when_the_network_comes_up_with_it(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_socket_changes_to_ipv6_when_the_network_comes_up_with_it(
+    context: Context, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At first, nothing tells it that the host needs IPv6."""
     skip_without_ipv6()
     with contextlib.closing(context.open_router("tcp://[::1]:*")) as router:
         monkeypatch.setattr(sockets, "needs_ipv6", lambda _: False)
         monkeypatch.setattr(sockets, "is_local", lambda _: False)
         monkeypatch.setattr(sockets, "has_only_ipv6", lambda: True)
-        with contextlib.closing(Dealer(context._context, router.address, is_watched=True)) as dealer:
+        with contextlib.closing(
+            Dealer(context._context, router.address, is_watched=True)
+        ) as dealer:
             assert not dealer.monitor.wait(0.1)
             dealer.look(10.0, 0.0)
             assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
@@ -196,17 +232,24 @@ def test_an_address_in_the_file_system_has_one_owner(context: Context, tmp_path:
             assert delivered(dealer, first, [b"hello"])[1] == [b"hello"]
 
 
-def test_an_address_that_a_dead_process_left_is_taken_over(context: Context, tmp_path: Path) -> None:
+def test_an_address_that_a_dead_process_left_is_taken_over(
+    context: Context, tmp_path: Path
+) -> None:
     """The ipc:// address of a dead process can be used again."""
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(tmp_path / "node"))
     address = f"ipc://{tmp_path / 'node'}"
-    with contextlib.closing(context.open_router(address)) as router, contextlib.closing(context.open_dealer(address)) as dealer:
+    with (
+        contextlib.closing(context.open_router(address)) as router,
+        contextlib.closing(context.open_dealer(address)) as dealer,
+    ):
         assert delivered(dealer, router, [b"hello"])[1] == [b"hello"]
 
 
 @pytest.mark.parametrize("name", ["notes.txt", "nowhere/node"])
-def test_other_files_are_not_taken_for_addresses(context: Context, tmp_path: Path, name: str) -> None:
+def test_other_files_are_not_taken_for_addresses(
+    context: Context, tmp_path: Path, name: str
+) -> None:
     """An ipc:// address at an existing file is refused, because libzmq would remove the file."""
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(InvalidConfig, match="cannot listen on"):

@@ -16,7 +16,9 @@ def trusts(address: str) -> bool:
 
 
 def test_strangers_do_not_crowd_out_a_trusted_edge() -> None:
-    found = extract_addresses([*(make_announcement(STRANGER, ["10.0.0.2"], port) for port in range(100)), GENUINE], trusts)
+    found = extract_addresses(
+        [*(make_announcement(STRANGER, ["10.0.0.2"], port) for port in range(100)), GENUINE], trusts
+    )
     assert found[:2] == (f"tcp://{EDGE.public}@10.0.0.1:7000", f"tcp://{EDGE.public}@10.0.1.1:7000")
     assert len(found) == 2 + MAX_STRANGERS
 

@@ -105,7 +105,15 @@ from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
 from drlctl.runtime.transport.compatibility import MAGIC
-from drlctl.runtime.transport.frames import MAX_FRAMES, MAX_HEADER_BYTES, count_frame_bytes, from_frames, seal, to_frames, unseal
+from drlctl.runtime.transport.frames import (
+    MAX_FRAMES,
+    MAX_HEADER_BYTES,
+    count_frame_bytes,
+    from_frames,
+    seal,
+    to_frames,
+    unseal,
+)
 
 DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
 NODE = NodeView(backlog_s=0.1, num_waiting=1, num_own=2, age_s=0.05)
@@ -116,8 +124,14 @@ VIEW = JobView(
 IMAGE = np.arange(16, dtype=np.uint8).reshape(1, 1, 4, 4)
 FLOATS = np.linspace(-1, 1, 6, dtype=np.float32).reshape(2, 3)
 
-JOB = FitJob(name="j", network=NetworkSpec(factory="m:f", arguments={"width": 3}), tau=TauSpec(rule="adaptive"))
-ROUND = RoundRecord(round=1, tau=5, at_s=1.0, clients=("a",), loss=0.5, compute_s=0.1, transfer_s=0.2, waiting_s=0.3)
+JOB = FitJob(
+    name="j",
+    network=NetworkSpec(factory="m:f", arguments={"width": 3}),
+    tau=TauSpec(rule="adaptive"),
+)
+ROUND = RoundRecord(
+    round=1, tau=5, at_s=1.0, clients=("a",), loss=0.5, compute_s=0.1, transfer_s=0.2, waiting_s=0.3
+)
 KEYS = KeyPair(seal=bytes(32), mask=bytes(range(32)))
 HEADER = UpdateHeader(client="a", round=2, num_examples=10, metrics={"loss": 0.1})
 
@@ -151,10 +165,23 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Refused(request_id=1, message="draining"), []),
     (Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2), [FLOATS, IMAGE]),
     (Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2, tenant="quiet"), [FLOATS]),
-    (Pong(sequence=5, nodes=(NodeTelemetry(tier="edge", tenants=(TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)),)), []),
+    (
+        Pong(
+            sequence=5,
+            nodes=(
+                NodeTelemetry(
+                    tier="edge", tenants=(TenantBacklog(tenant="a", num_waiting=1, backlog_s=0.1),)
+                ),
+            ),
+        ),
+        [],
+    ),
     (Ack(request_id=1), []),
     (Cancel(request_id=1, client=2), []),
-    (Result(request_id=1, exit=1, spans=(), receipt=Receipt(-1.0, 0.1, 2, 1.5, ((1, 0.2),))), [FLOATS]),
+    (
+        Result(request_id=1, exit=1, spans=(), receipt=Receipt(-1.0, 0.1, 2, 1.5, ((1, 0.2),))),
+        [FLOATS],
+    ),
     (ManifestQuery(request_id=1, model="m"), []),
     (ManifestFound(request_id=1), []),
     (ChunkQuery(sha256="0a" * 32, offset=65536), []),
@@ -162,18 +189,39 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (NotHere(sha256="0a" * 32), []),
     (Result(request_id=1, exit=1, spans=(Span(queue_s=0.1), Span(dwell_s=0.2, batch=2))), [FLOATS]),
     (Failure(request_id=1, status="overload", message="full"), []),
-    (Outcome(request_id=1, status="ok", decision=DECISION, breakdown=Breakdown(decision_s=0.1), latency_s=0.1), []),
     (
-        DeviceReport(name="d", emulated=False, nodes=(), links=(LINK,), ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),)),
+        Outcome(
+            request_id=1,
+            status="ok",
+            decision=DECISION,
+            breakdown=Breakdown(decision_s=0.1),
+            latency_s=0.1,
+        ),
         [],
     ),
     (
-        Rollout(present=ReleaseRef(number=1, sha256="0a" * 32, num_bytes=9, max_drift=2.0), turn=CanaryTurn(number=1, is_candidates=True)),
+        DeviceReport(
+            name="d",
+            emulated=False,
+            nodes=(),
+            links=(LINK,),
+            ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),),
+        ),
+        [],
+    ),
+    (
+        Rollout(
+            present=ReleaseRef(number=1, sha256="0a" * 32, num_bytes=9, max_drift=2.0),
+            turn=CanaryTurn(number=1, is_candidates=True),
+        ),
         [],
     ),
     (NodeReport(name="edge", tier="edge", release=ReleaseView(present=1, held=(1, 2))), []),
     (JoinQuery(request_id=1, name="pi", key="0a" * 32, proof="0b" * 64), []),
-    (DeviceCall(request_id=1, device="pi", caller=7, has_more=True), [np.arange(4, dtype=np.uint8)]),
+    (
+        DeviceCall(request_id=1, device="pi", caller=7, has_more=True),
+        [np.arange(4, dtype=np.uint8)],
+    ),
     (DeviceReply(request_id=1, error="it has lost the episode"), []),
     (MembershipQuery(request_id=1, place=Place(hosts=("10.0.0.2",), port=7000), is_exact=True), []),
     (
@@ -195,7 +243,15 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (StatusQuery(request_id=1), []),
     (
         StatusReport(
-            request_id=1, name="e", tier="edge", pid=1, emulated=True, telemetry=(), links=(LINK,), counters={"x": 1}, models=("m",)
+            request_id=1,
+            name="e",
+            tier="edge",
+            pid=1,
+            emulated=True,
+            telemetry=(),
+            links=(LINK,),
+            counters={"x": 1},
+            models=("m",),
         ),
         [],
     ),
@@ -203,7 +259,12 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (FitStart(request_id=1, job=JOB, role="root", clients=("a", "b")), []),
     (FitReady(request_id=1, num_examples=10, num_parameters=1000), []),
     (FitQuery(request_id=1, job="j", since_round=3), []),
-    (FitReport(request_id=1, job="j", phase="training", round=1, tau=5, joined=("a",), records=(ROUND,)), []),
+    (
+        FitReport(
+            request_id=1, job="j", phase="training", round=1, tau=5, joined=("a",), records=(ROUND,)
+        ),
+        [],
+    ),
     (FitStop(request_id=1, job="j"), []),
     (SetTau(job="j", tau=5), []),
     (Join(job="j", client="a", num_examples=10), []),
@@ -213,15 +274,37 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (PeerState(request_id=1, job="j", client="a", weight=0.5, header=HEADER), [FLOATS]),
     (Reply(job="j", client="a", id=(b"1234", 2), error="out of memory"), []),
     (FitInvite(request_id=1, job="j", terms=b"\x80", key="ab", signature="cd"), []),
-    (Enrolment(job="j", client="a", ready=FitReady(request_id=0, num_examples=3, num_parameters=2, classes=b"\xa0")), []),
+    (
+        Enrolment(
+            job="j",
+            client="a",
+            ready=FitReady(request_id=0, num_examples=3, num_parameters=2, classes=b"\xa0"),
+        ),
+        [],
+    ),
     (reply(Contribution(scores=Scores({"a": Tally(num_right=1, num_examples=4, loss=0.5)}))), []),
     (WeightsQuery(request_id=1, job="j"), []),
     (Weights(request_id=1, job="j"), [FLOATS, FLOATS]),
-    (TensorPart(job="j", transfer=1, number=0, tensors=(TensorSpec(shape=(9,), dtype="float32"),)), [np.arange(4, dtype=np.uint8)]),
+    (
+        TensorPart(
+            job="j", transfer=1, number=0, tensors=(TensorSpec(shape=(9,), dtype="float32"),)
+        ),
+        [np.arange(4, dtype=np.uint8)],
+    ),
     (PartTaken(job="j", transfer=1), []),
     (Leaving(), []),
     (OfferQuery(request_id=1, used_by="a"), []),
-    (Offer(request_id=1, name="e", instance="1", models={"m": "v"}, load=Pong(sequence=0, nodes=()), moved_to="tcp://b:1"), []),
+    (
+        Offer(
+            request_id=1,
+            name="e",
+            instance="1",
+            models={"m": "v"},
+            load=Pong(sequence=0, nodes=()),
+            moved_to="tcp://b:1",
+        ),
+        [],
+    ),
     (DevicesQuery(request_id=1), []),
     (DevicesReport(request_id=1, num_devices=1, devices=("a",)), []),
     (call(Wanted(first=300)), []),
@@ -260,6 +343,7 @@ def test_truncation_is_malformed(message: Message, tensors: list[np.ndarray]) ->
     for end in range(len(frames[0])):
         with pytest.raises(MalformedMessage):
             from_frames([frames[0][:end], *frames[1:]])
+
     with pytest.raises(MalformedMessage):
         from_frames([*frames, b"more"])
     if tensors:
@@ -279,7 +363,9 @@ def test_garbage_is_malformed(frames: list[bytes]) -> None:
 @pytest.mark.slow
 @settings(max_examples=400)
 @given(st.sampled_from(CASES), st.data())
-def test_a_mutated_message_decodes_or_is_malformed(case: tuple[Message, list[np.ndarray]], data: st.DataObject) -> None:
+def test_a_mutated_message_decodes_or_is_malformed(
+    case: tuple[Message, list[np.ndarray]], data: st.DataObject
+) -> None:
     """A message with flipped bytes is malformed, or decodes to a valid message."""
     frames = [bytearray(frame) for frame in to_frames(*case)]
     for _ in range(data.draw(st.integers(1, 4))):
@@ -312,7 +398,9 @@ def test_sizes_are_bounded_before_decoding(frames: list[bytes], words: str) -> N
 def test_the_sender_hears_at_once_what_is_too_large(codec: str) -> None:
     """Sending a too large tensor raises an error, and the largest allowed one can be received."""
     largest = np.zeros(MAX_TENSOR_BYTES, dtype=np.uint8)
-    assert from_frames(seal(Ack(request_id=1), pack([largest], codec)))[1][0].size == MAX_TENSOR_BYTES
+    assert (
+        from_frames(seal(Ack(request_id=1), pack([largest], codec)))[1][0].size == MAX_TENSOR_BYTES
+    )
     with pytest.raises(InvalidTensor, match=f"at most {MAX_TENSOR_BYTES}"):
         pack([largest, np.zeros(1, dtype=np.uint8)], codec)
     with pytest.raises(InvalidTensor):
@@ -330,7 +418,9 @@ def test_a_frame_of_another_length_than_its_spec_says_is_malformed(num_bytes: in
 
 def test_a_huge_shape_allocates_nothing() -> None:
     """A header with a huge shape is refused without allocating memory."""
-    header = bytes(to_frames(Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2), [FLOATS])[0])
+    header = bytes(
+        to_frames(Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2), [FLOATS])[0]
+    )
     envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[1][0]["shape"] = [2**20, 2**20]
     with pytest.raises(MalformedMessage, match="needs 4398046511104 bytes"):
@@ -361,15 +451,27 @@ NAN, INF = float("nan"), float("inf")
         (Join(job="j", client="a", num_examples=1), "client", ("", "a" * 129)),
         (Join(job="j", client="a", num_examples=1), "num_examples", (-1, 1.5)),
         (SetTau(job="j", tau=1), "tau", (0, -1)),
-        (Gossip(request_id=1, job="j", client="a", target="b", weight=0.5), "weight", (NAN, INF, 0.0, -1.0)),
+        (
+            Gossip(request_id=1, job="j", client="a", target="b", weight=0.5),
+            "weight",
+            (NAN, INF, 0.0, -1.0),
+        ),
         (reply(Upload(joules=0.5)), "joules", (NAN, INF, -1.0)),
-        (ChunkQuery(sha256="0" * 64, offset=0), "sha256", ("0" * 63, "0" * 64 + "\n", "A" * 64, "../" + "0" * 61)),
+        (
+            ChunkQuery(sha256="0" * 64, offset=0),
+            "sha256",
+            ("0" * 63, "0" * 64 + "\n", "A" * 64, "../" + "0" * 61),
+        ),
         (ChunkQuery(sha256="0" * 64, offset=0), "offset", (-1, MAX_FILE_BYTES + 1)),
         (reply(MaskKeys(keys=KEYS)), "keys", ({"seal": bytes(31), "mask": bytes(32)},)),
     ],
-    ids=lambda value: type(value).__name__ if isinstance(value, msgspec.Struct) else str(value)[:20],
+    ids=lambda value: (
+        type(value).__name__ if isinstance(value, msgspec.Struct) else str(value)[:20]
+    ),
 )
-def test_values_out_of_their_range_are_malformed(message: Message, field: str, values: tuple[object, ...]) -> None:
+def test_values_out_of_their_range_are_malformed(
+    message: Message, field: str, values: tuple[object, ...]
+) -> None:
     """Values outside their range are malformed."""
     header = bytes(to_frames(message)[0])
     assert from_frames([header])[0] == message
@@ -399,7 +501,9 @@ WORK = Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2)
 ACTIVATIONS = np.maximum(np.random.default_rng(0).normal(size=(1, 8, 6, 6)), 0.0).astype(np.float32)
 
 
-def tampered(codec: str, position: int, value: object, tensor: np.ndarray = ACTIVATIONS) -> list[bytes]:
+def tampered(
+    codec: str, position: int, value: object, tensor: np.ndarray = ACTIVATIONS
+) -> list[bytes]:
     """An encoded message with one changed entry of its envelope: 1 specs, 2 codec, 3 headers."""
     frames = [bytes(frame) for frame in seal(WORK, pack([tensor], codec))]
     envelope = msgspec.msgpack.decode(frames[0][len(MAGIC) :])
@@ -415,7 +519,9 @@ def test_tensors_travel_encoded(codec: str) -> None:
     assert message == WORK
     for tensor, arrived in zip(sent, got, strict=True):
         encoded = CODECS[codec].encode(tensor)
-        expected = CODECS[codec].decode(encoded.header, encoded.frame, unseal(to_frames(WORK, [tensor]))[1].specs[0])
+        expected = CODECS[codec].decode(
+            encoded.header, encoded.frame, unseal(to_frames(WORK, [tensor]))[1].specs[0]
+        )
         np.testing.assert_array_equal(arrived, expected)
         assert (arrived.shape, arrived.dtype) == (tensor.shape, tensor.dtype)
 
@@ -430,15 +536,21 @@ def test_identity_adds_nothing_to_the_wire() -> None:
 
 @pytest.mark.parametrize("codec", ["identity", "int8+zstd"])
 def test_packing_elsewhere_gives_the_same_frames(codec: str) -> None:
-    """Without a codec, `pack` and `seal` give the frames of `to_frames`. `unseal` and `unpack` invert them."""
+    """Without a codec, `pack` and `seal` give the frames of `to_frames`.
+
+    `unseal` and `unpack` invert them.
+    """
     payload = pack([ACTIVATIONS, IMAGE], codec)
     frames = [bytes(frame) for frame in seal(WORK, payload)]
-    assert (frames == [bytes(frame) for frame in to_frames(WORK, [ACTIVATIONS, IMAGE])]) is (codec == "identity")
+    assert (frames == [bytes(frame) for frame in to_frames(WORK, [ACTIVATIONS, IMAGE])]) is (
+        codec == "identity"
+    )
     message, received = unseal(frames)
     assert (message, received.codec, received.specs) == (WORK, codec, payload.specs)
     unpacked = unpack(received)
     for one, other in zip(unpacked.tensors, from_frames(frames)[1], strict=True):
         np.testing.assert_array_equal(one, other)
+
     assert payload.encode_s > 0.0
     assert unpacked.decode_s > 0.0
 
@@ -465,12 +577,19 @@ def test_sending_with_an_unknown_codec_is_refused() -> None:
         ("topk10", 3, [[["Sparse", -1]]], "`int` >= 0"),
         ("topk10", 3, [[["Sparse", 30]]], "keeps at most 29 of 288"),
         ("topk10", 3, [[["Sparse", 28]]], "22 bytes are too many for 28 of 288 indices"),
-        ("topk10", 1, [{"shape": [2**20, 2**20], "dtype": "float32"}], "decoded tensors, got 4398046511104"),
+        (
+            "topk10",
+            1,
+            [{"shape": [2**20, 2**20], "dtype": "float32"}],
+            "decoded tensors, got 4398046511104",
+        ),
         ("topk10", 1, [{"shape": [2**40, 0], "dtype": "float32"}], "bytes of decoded tensors"),
         ("identity", 1, [{"shape": [2**62, 0, 3], "dtype": "float32"}], "needs 0 bytes"),
     ],
 )
-def test_invalid_codec_headers_are_malformed(codec: str, position: int, value: object, words: str) -> None:
+def test_invalid_codec_headers_are_malformed(
+    codec: str, position: int, value: object, words: str
+) -> None:
     """Invalid codecs, headers and parameters are malformed."""
     with pytest.raises(MalformedMessage, match=words):
         from_frames(tampered(codec, position, value))
@@ -478,7 +597,9 @@ def test_invalid_codec_headers_are_malformed(codec: str, position: int, value: o
 
 def test_an_empty_tensor_of_an_impossible_shape_is_malformed() -> None:
     """An empty tensor with an impossible shape is malformed."""
-    frames = tampered("identity", 1, [{"shape": [2**62, 0, 3], "dtype": "float32"}], np.zeros((0,), np.float32))
+    frames = tampered(
+        "identity", 1, [{"shape": [2**62, 0, 3], "dtype": "float32"}], np.zeros((0,), np.float32)
+    )
     with pytest.raises(MalformedMessage, match="is impossible"):
         from_frames(frames)
 

@@ -25,7 +25,9 @@ def test_the_timeout_doubles() -> None:
 
 
 @pytest.mark.parametrize(("dwell_s", "wait_s"), [(0.0, 5.0), (1.0, 4.0), (9.0, 2.0)])
-def test_the_timeout_follows_the_transfer_time_since_the_first_copy(dwell_s: float, wait_s: float) -> None:
+def test_the_timeout_follows_the_transfer_time_since_the_first_copy(
+    dwell_s: float, wait_s: float
+) -> None:
     timer = RetransmissionTimer(2.0)
     timer.send(10.0)
     timer.send_again(12.0)

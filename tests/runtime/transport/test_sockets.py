@@ -38,7 +38,10 @@ def test_a_port_above_65535_is_refused() -> None:
 
 def test_a_port_in_use_is_refused_with_the_option_for_another() -> None:
     """The message does not explain the form of the address, because it is right."""
-    with Context() as context, contextlib.closing(context.open_router("tcp://127.0.0.1:*")) as first:
+    with (
+        Context() as context,
+        contextlib.closing(context.open_router("tcp://127.0.0.1:*")) as first,
+    ):
         with pytest.raises(InvalidConfig, match="another port with --listen"):
             context.open_router(first.address)
         with pytest.raises(InvalidConfig, match="expected an address like"):

@@ -14,35 +14,57 @@ from tests.runtime.live_helpers import wait_until
 
 
 def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:
-    return Traffic(sent_bytes=sent_bytes, acknowledged_bytes=acknowledged_bytes, round_trip_us=500_000)
+    return Traffic(
+        sent_bytes=sent_bytes, acknowledged_bytes=acknowledged_bytes, round_trip_us=500_000
+    )
 
 
-def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel gets the photograph only after the first look.  The peer hangs, and its system goes on acknowledging."""
+def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The kernel gets the photograph only after the first look.
+
+    The peer hangs, and its system goes on acknowledging.
+    """
     monkeypatch.setattr(sys, "platform", "linux")
     progress = ConnectionProgress()
     progress.record_sent(300_000)
     assert not progress.look(counts(0, 0), 0.0)
-    assert [progress.look(counts(300_000, done), 1.0) for done in (100_000, 100_000, 300_000)] == [True, False, True]
+    assert [progress.look(counts(300_000, done), 1.0) for done in (100_000, 100_000, 300_000)] == [
+        True,
+        False,
+        True,
+    ]
     progress.record_sent(300_000)
-    assert [progress.look(counts(600_000, done), 2.0) for done in (400_000, 600_000)] == [False, False]
-    assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), "1 + 10 + 4 round trips"
+    assert [progress.look(counts(600_000, done), 2.0) for done in (400_000, 600_000)] == [
+        False,
+        False,
+    ]
+    assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), (
+        "1 + 10 + 4 round trips"
+    )
     progress.record_received(100)
     assert not progress.is_silent(10.0, 1000.0)
     progress.look(counts(600_000, 600_000), 20.0)
-    assert [progress.find_unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx([3.4, 6.4]), (
-        "after a pause, the radio must start"
-    )
+    assert [progress.find_unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx(
+        [3.4, 6.4]
+    ), "after a pause, the radio must start"
 
 
 @pytest.mark.parametrize(("num_bytes", "transfer_s"), [(160_000, 10), (10**7, 30)])
-def test_without_counters_a_heartbeat_may_wait_behind_an_upload(monkeypatch: pytest.MonkeyPatch, num_bytes: int, transfer_s: int) -> None:
+def test_without_counters_a_heartbeat_may_wait_behind_an_upload(
+    monkeypatch: pytest.MonkeyPatch, num_bytes: int, transfer_s: int
+) -> None:
     monkeypatch.setattr(sys, "platform", "darwin")
     progress = ConnectionProgress()
     progress.record_sent(num_bytes)
     progress.record_received(100)  # the reply to an earlier heartbeat
     progress.record_sent(100)
-    assert [progress.look(Traffic(), at_s) for at_s in (0, transfer_s - 1, transfer_s + 1)] == [True, True, False]
+    assert [progress.look(Traffic(), at_s) for at_s in (0, transfer_s - 1, transfer_s + 1)] == [
+        True,
+        True,
+        False,
+    ]
     assert [progress.is_silent(5, transfer_s + later_s) for later_s in (4, 6)] == [False, True]
 
 
@@ -55,8 +77,12 @@ def test_the_counts_are_those_of_the_kernel() -> None:
     ):
         near.sendall(bytes(1000))
         far.sendall(bytes(70))
-        wait_until(lambda: traffic(near.fileno())[2:4] == (1001, 70), "the acknowledgement; the first packet counts as a byte")
+        wait_until(
+            lambda: traffic(near.fileno())[2:4] == (1001, 70),
+            "the acknowledgement; the first packet counts as a byte",
+        )
         now = traffic(near.fileno())
+
     assert now.written_bytes == 1000
     assert 0 < now.round_trip_us < 10**7
 
@@ -71,6 +97,12 @@ def test_the_counts_are_those_of_the_kernel() -> None:
         (set(), False),
     ],
 )
-def test_a_name_uses_ipv6_only_if_ipv4_does_not_lead_there(monkeypatch: pytest.MonkeyPatch, routes: set[object], expected: bool) -> None:
-    monkeypatch.setattr(ip_version, "_has_route", lambda host, family: (host, 4 if family == socket.AF_INET else 6) in routes)
+def test_a_name_uses_ipv6_only_if_ipv4_does_not_lead_there(
+    monkeypatch: pytest.MonkeyPatch, routes: set[object], expected: bool
+) -> None:
+    monkeypatch.setattr(
+        ip_version,
+        "_has_route",
+        lambda host, family: (host, 4 if family == socket.AF_INET else 6) in routes,
+    )
     assert needs_ipv6("edge") == expected

@@ -1,4 +1,7 @@
-"""The figures of a report.  Importing this needs matplotlib, the `[report]` extra; MissingExtra says so otherwise."""
+"""The figures of a report.
+
+Importing this needs matplotlib, the `[report]` extra; MissingExtra says so otherwise.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.figures.data import PlotData
-from drlctl.experiments.studies.policies.figures.latency import draw_latency_breakdown, draw_latency_cdf
+from drlctl.experiments.studies.policies.figures.latency import (
+    draw_latency_breakdown,
+    draw_latency_cdf,
+)
 from drlctl.experiments.studies.policies.figures.learning import draw_learning_curve
 from drlctl.experiments.studies.policies.figures.timeline import draw_timeline
 from drlctl.experiments.studies.policies.summary import Summary
@@ -19,12 +25,19 @@ from drlctl.experiments.studies.policies.traces import PolicyTrace, collect_trac
 from drlctl.runtime.storage.files import read_json
 
 
-def make_run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]) -> list[Plot]:
-    """The figures of a run.  `records` are those of the demo's run `live`, if there is one.  Raises InvalidInput for corrupt files."""
+def make_run_plots(
+    folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]
+) -> list[Plot]:
+    """The figures of a run.
+
+    `records` are those of the demo's run `live`, if there is one. Raises InvalidInput for corrupt
+    files.
+    """
     if folder.traces.exists():
         traces = read_json(folder.traces, dict[str, PolicyTrace], "the traces of a simulated run")
     else:
         traces = collect_traces(tabulate_arms(records))
+
     data = PlotData(
         summary=live or summary,
         scenario=(RunFolder(folder.live) if live else folder).load_scenario(),
@@ -40,28 +53,40 @@ def make_plots(data: PlotData) -> list[Plot]:
         Plot(
             name="timeline",
             title="Timeline",
-            caption="One episode of one device, with a tick for each action; live, also for a failover. device+edge at 3 means that the"
-            " device runs three stages and the edge the rest. The last exit is the full model."
-            " Local steps per round set a federated job's aggregation frequency.",
+            caption=(
+                "One episode of one device, with a tick for each action; live, also for a"
+                " failover. device+edge at 3 means that the device runs three stages and the edge"
+                " the rest. The last exit is the full model. Local steps per round set a federated"
+                " job's aggregation frequency."
+            ),
             draw=partial(draw_timeline, data),
             is_wide=True,
         ),
         Plot(
             name="learning",
             title="Learning curve",
-            caption="Mean reward (minus the cost) on held-out simulated episodes. Dashed: the heuristic on the same episodes.",
+            caption=(
+                "Mean reward (minus the cost) on held-out simulated episodes. Dashed: the"
+                " heuristic on the same episodes."
+            ),
             draw=partial(draw_learning_curve, data),
         ),
         Plot(
             name="latency",
             title="Latency CDF",
-            caption=f"All {data.summary.system} episodes. Each curve ends at the policy's SLO attainment.",
+            caption=(
+                f"All {data.summary.system} episodes. Each curve ends at the policy's SLO"
+                " attainment."
+            ),
             draw=partial(draw_latency_cdf, data),
         ),
         Plot(
             name="breakdown",
             title="Latency breakdown",
-            caption="Mean latency of live responses along the request path. A link's part includes its queue.",
+            caption=(
+                "Mean latency of live responses along the request path. A link's part includes its"
+                " queue."
+            ),
             draw=partial(draw_latency_breakdown, data),
         ),
     ]

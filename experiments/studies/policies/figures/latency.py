@@ -48,9 +48,24 @@ def draw_latency_cdf(data: PlotData) -> Figure:
     summary = data.summary
     for name in sorted(summary.policies, key=lambda name: name != summary.learned)[:MAX_CURVES]:
         latencies_ms = 1e3 * np.array(data.traces[name].quantiles_s)
-        percent = np.linspace(0, 100 * (1 - summary.policies[name].miss_fraction), len(latencies_ms))
-        axes.plot(latencies_ms, percent, color=choose_colour(data, name), linestyle=choose_dash(data, name), label=name)
-    axes.axvline(1e3 * data.scenario.workload.deadline_s, color=palette.INK, linestyle="--", linewidth=0.8, label="SLO")
+        percent = np.linspace(
+            0, 100 * (1 - summary.policies[name].miss_fraction), len(latencies_ms)
+        )
+        axes.plot(
+            latencies_ms,
+            percent,
+            color=choose_colour(data, name),
+            linestyle=choose_dash(data, name),
+            label=name,
+        )
+
+    axes.axvline(
+        1e3 * data.scenario.workload.deadline_s,
+        color=palette.INK,
+        linestyle="--",
+        linewidth=0.8,
+        label="SLO",
+    )
     axes.set(xlabel="latency, ms", ylabel="requests, %", xlim=(0, None), ylim=(0, 101))
     add_legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
     return figure
@@ -61,24 +76,46 @@ def draw_latency_breakdown(data: PlotData) -> Figure | None:
     names = [name for name, policy in data.summary.policies.items() if policy.latency_parts_s]
     if not names:
         return None
+
     figure = Figure(figsize=(COLUMN_INCHES, 1.05 + 0.2 * len(names)))
     axes = figure.subplots()
     axes.set_xlabel("mean latency, ms")
     axes.invert_yaxis()
     start = np.zeros(len(names))
     for place, activity, parts in _PATH:
-        mean_ms = np.array([1e3 * sum(data.summary.policies[name].latency_parts_s.get(part, 0.0) for part in parts) for name in names])
+        mean_ms = np.array(
+            [
+                1e3
+                * sum(data.summary.policies[name].latency_parts_s.get(part, 0.0) for part in parts)
+                for name in names
+            ]
+        )
         if mean_ms.any():
-            axes.barh(names, mean_ms, left=start, height=0.7, **_make_style(palette.PLACES[place], activity))
+            axes.barh(
+                names,
+                mean_ms,
+                left=start,
+                height=0.7,
+                **_make_style(palette.PLACES[place], activity),
+            )
         start += mean_ms
+
     places = [
-        Patch(label="link to the cloud" if place == "wan" else place, **_make_style(shade)) for place, shade in palette.PLACES.items()
+        Patch(label="link to the cloud" if place == "wan" else place, **_make_style(shade))
+        for place, shade in palette.PLACES.items()
     ]
-    activities = [Patch(label=activity, **_make_style(palette.PAPER, activity)) for activity in _ACTIVITIES]
+    activities = [
+        Patch(label=activity, **_make_style(palette.PAPER, activity)) for activity in _ACTIVITIES
+    ]
     handles = [*places, *activities]
     add_legend_below(figure, handles, [str(handle.get_label()) for handle in handles])
     return figure
 
 
 def _make_style(shade: str, activity: str = "computing, sending") -> dict[str, Any]:
-    return {"facecolor": shade, "hatch": _ACTIVITIES[activity], "edgecolor": palette.choose_hatch_colour(shade), "linewidth": 0.3}
+    return {
+        "facecolor": shade,
+        "hatch": _ACTIVITIES[activity],
+        "edgecolor": palette.choose_hatch_colour(shade),
+        "linewidth": 0.3,
+    }

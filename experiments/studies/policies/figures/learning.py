@@ -14,11 +14,29 @@ def draw_learning_curve(data: PlotData) -> Figure | None:
     figure = Figure(figsize=(COLUMN_INCHES, 2.7))
     axes = figure.subplots()
     rewards = [-point.learned_cost for point in data.curve]
-    axes.plot([point.timesteps / 1e3 for point in data.curve], rewards, color=palette.LEARNED, linewidth=2.0, label="learned")
+    axes.plot(
+        [point.timesteps / 1e3 for point in data.curve],
+        rewards,
+        color=palette.LEARNED,
+        linewidth=2.0,
+        label="learned",
+    )
     for best in [point for point in data.curve if point.is_best][-1:]:
-        axes.plot(best.timesteps / 1e3, -best.learned_cost, "o", color=palette.LEARNED, label="saved checkpoint")
+        axes.plot(
+            best.timesteps / 1e3,
+            -best.learned_cost,
+            "o",
+            color=palette.LEARNED,
+            label="saved checkpoint",
+        )
+
     baseline = "queue-price-tuned" if data.scenario.queue_factors else "queue-price"
-    axes.axhline(-data.curve[-1].heuristic_cost, color=choose_colour(data, baseline), linestyle=choose_dash(data, baseline), label=baseline)
+    axes.axhline(
+        -data.curve[-1].heuristic_cost,
+        color=choose_colour(data, baseline),
+        linestyle=choose_dash(data, baseline),
+        label=baseline,
+    )
     axes.set(xlabel="training steps, thousands", ylabel="reward per request")
     add_legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
     return figure

@@ -26,14 +26,23 @@ def draw_sweep(key: str, summaries: Mapping[str, Summary], names: Sequence[str])
     axes.minorticks_off()
 
     first = next(iter(summaries.values()))
-    trained = {first.learned, *(name for name, policy in first.policies.items() if policy.trainings > 1)}
+    trained = {
+        first.learned,
+        *(name for name, policy in first.policies.items() if policy.trainings > 1),
+    }
     drawn = sorted(names, key=lambda name: name not in trained)[: len(MARKERS)]
     reserved = {**POLICIES, first.learned or "": LEARNED}
     free_colours = (colour for owner, colour in reserved.items() if owner not in drawn)
     points = sorted(zip(positions, summaries.values(), strict=True), key=lambda point: point[0])
     for name, marker in zip(drawn, MARKERS, strict=False):
-        found = [(position, summary.policies[name]) for position, summary in points if name in summary.policies]
-        x, mean, low, high = np.array([(position, policy.cost_mean, *policy.cost_ci95) for position, policy in found]).T
+        found = [
+            (position, summary.policies[name])
+            for position, summary in points
+            if name in summary.policies
+        ]
+        x, mean, low, high = np.array(
+            [(position, policy.cost_mean, *policy.cost_ci95) for position, policy in found]
+        ).T
         colour = reserved.get(name) or next(free_colours)
         axes.plot(x, mean, color=colour, marker=marker, markersize=3.5, linewidth=1.2, label=name)
         axes.fill_between(x, low, high, color=colour, alpha=0.15, linewidth=0)
@@ -42,7 +51,10 @@ def draw_sweep(key: str, summaries: Mapping[str, Summary], names: Sequence[str])
 
 
 def _place(values: Sequence[str]) -> tuple[list[float], str]:
-    """The position of each value, and the scale of their axis.  Values that are not plain numbers are evenly spaced."""
+    """The position of each value, and the scale of their axis.
+
+    Values that are not plain numbers are evenly spaced.
+    """
     try:
         numbers = [float(value) for value in values]
     except ValueError:

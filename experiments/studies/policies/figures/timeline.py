@@ -1,4 +1,6 @@
-"""The timeline of one episode: load and bandwidth, the actions of two policies, and their latencies against the SLO."""
+"""The timeline of one episode: load and bandwidth, the actions of two policies, and their latencies
+against the SLO.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ PANELS: dict[str, Callable[[ChosenAction], str | int | None]] = {
 
 
 def draw_timeline(data: PlotData) -> Figure:
-    """The first episode of the learned policy and the best baseline, or else of the two best policies."""
+    """The first episode of the learned policy and the best baseline, or else of the two best
+    policies.
+    """
     summary = data.summary
     if summary.comparison is None:
         names = sorted(summary.policies, key=lambda name: name != summary.learned)[:2]
@@ -49,13 +53,22 @@ def draw_timeline(data: PlotData) -> Figure:
         names = [summary.comparison.policy, summary.comparison.reference]
     first = data.traces[names[0]]
     # A policy that has lost this episode has the trace of another one.
-    episodes = {name: data.traces[name].requests for name in names if data.traces[name].seed == first.seed}
-    actions = [request.action for requests in episodes.values() for request in requests if request.action]
-    chosen = {title: {row for row in map(find_row, actions) if row is not None} for title, find_row in PANELS.items()}
+    episodes = {
+        name: data.traces[name].requests for name in names if data.traces[name].seed == first.seed
+    }
+    actions = [
+        request.action for requests in episodes.values() for request in requests if request.action
+    ]
+    chosen = {
+        title: {row for row in map(find_row, actions) if row is not None}
+        for title, find_row in PANELS.items()
+    }
     panels = {title: sorted(rows) for title, rows in chosen.items() if rows}
     heights = [0.55, 0.55, *(ROW_INCHES * max(2, len(rows)) for rows in panels.values()), 1.1]
     figure = Figure(figsize=(PAGE_INCHES, sum(heights) + 1.0))
-    load, bandwidth, *action_axes, latency = figure.subplots(len(heights), sharex=True, height_ratios=heights)
+    load, bandwidth, *action_axes, latency = figure.subplots(
+        len(heights), sharex=True, height_ratios=heights
+    )
 
     counts, edges_s = np.histogram([request.arrival_s for request in first.requests], NUM_LOAD_BINS)
     load.stairs(counts / np.diff(edges_s), edges_s, fill=True, color=palette.SOFT, alpha=0.5)
@@ -64,7 +77,9 @@ def draw_timeline(data: PlotData) -> Figure:
         _draw_actions(axes, data, episodes, title, rows)
     _draw_latencies(latency, data, episodes)
 
-    for axes, title in zip(figure.axes, ["load,\nrequests/s", "uplink,\nMbit/s", *panels, "latency,\nms"], strict=True):
+    for axes, title in zip(
+        figure.axes, ["load,\nrequests/s", "uplink,\nMbit/s", *panels, "latency,\nms"], strict=True
+    ):
         axes.set_ylabel(title, rotation=0, ha="right", va="center", labelpad=10)
         axes.margins(x=0.01)
     latency.set_xlabel(f"arrival time in a {summary.system} episode, s")
@@ -75,31 +90,50 @@ def draw_timeline(data: PlotData) -> Figure:
 
 def _draw_bandwidth(axes: Axes, data: PlotData, seed: int, until_s: float) -> None:
     topology = data.scenario.topology
-    name, link = topology.get_uplink(topology.list_names("device")[0], topology.list_names("edge")[0])
+    name, link = topology.get_uplink(
+        topology.list_names("device")[0], topology.list_names("edge")[0]
+    )
     is_real = not link.emulated or (data.summary.system == "live" and data.summary.nodes)
     try:
         rates = None if is_real else draw_trace(link.rate, seed, name, "up")
     except InvalidConfig as exc:
         log.warning("the timeline has no bandwidth: %s", exc)
         rates = None
+
     if rates is None:
         axes.set_yticks([])
         axes.annotate("not recorded", (0.5, 0.4), xycoords="axes fraction", ha="center")
         return
+
     times_s = np.arange(0, until_s, GRID_S)
     mbits = np.maximum(8e-6 * np.resize(rates, len(times_s)), LEAST_MBITS)
     axes.semilogy(times_s, mbits, color=palette.SOFT)
-    axes.set_ylim(mbits.min() / 4, mbits.max() * 4)  # includes a power of ten, also for a constant rate
+
+    # Includes a power of ten, also for a constant rate.
+    axes.set_ylim(mbits.min() / 4, mbits.max() * 4)
     axes.minorticks_off()
     axes.yaxis.set_major_formatter("{x:g}")
 
 
-def _draw_actions(axes: Axes, data: PlotData, episodes: Episodes, title: str, rows: Sequence[object]) -> None:
-    """A tick for each request.  The first policy has the upper half of a row."""
+def _draw_actions(
+    axes: Axes, data: PlotData, episodes: Episodes, title: str, rows: Sequence[object]
+) -> None:
+    """A tick for each request. The first policy has the upper half of a row."""
     for shift, (name, requests) in zip((0.2, -0.2), episodes.items(), strict=False):
         for place, row in enumerate(rows):
-            times_s = [request.arrival_s for request in requests if request.action and PANELS[title](request.action) == row]
-            axes.vlines(times_s, place + shift - 0.18, place + shift + 0.18, color=choose_colour(data, name), linewidth=1.2)
+            times_s = [
+                request.arrival_s
+                for request in requests
+                if request.action and PANELS[title](request.action) == row
+            ]
+            axes.vlines(
+                times_s,
+                place + shift - 0.18,
+                place + shift + 0.18,
+                color=choose_colour(data, name),
+                linewidth=1.2,
+            )
+
     axes.set_yticks(range(len(rows)), map(str, rows))
     axes.set_ylim(-0.6, len(rows) - 0.4)
 
@@ -107,8 +141,26 @@ def _draw_actions(axes: Axes, data: PlotData, episodes: Episodes, title: str, ro
 def _draw_latencies(axes: Axes, data: PlotData, episodes: Episodes) -> None:
     for name, requests in episodes.items():
         for missed, marker, label in ((False, ".", name), (True, "x", None)):
-            points = [(request.arrival_s, 1e3 * request.latency_s) for request in requests if request.missed == missed]
-            axes.plot(*np.reshape(points, (-1, 2)).T, marker, markersize=4, alpha=0.8, color=choose_colour(data, name), label=label)
-    axes.axhline(1e3 * data.scenario.workload.deadline_s, color=palette.INK, linestyle="--", linewidth=0.8, label="SLO")
+            points = [
+                (request.arrival_s, 1e3 * request.latency_s)
+                for request in requests
+                if request.missed == missed
+            ]
+            axes.plot(
+                *np.reshape(points, (-1, 2)).T,
+                marker,
+                markersize=4,
+                alpha=0.8,
+                color=choose_colour(data, name),
+                label=label,
+            )
+
+    axes.axhline(
+        1e3 * data.scenario.workload.deadline_s,
+        color=palette.INK,
+        linestyle="--",
+        linewidth=0.8,
+        label="SLO",
+    )
     axes.plot([], [], "x", markersize=4, color=palette.INK, label="late or failed")
     axes.set_ylim(bottom=0)

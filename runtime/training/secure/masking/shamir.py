@@ -1,4 +1,5 @@
-"""Shamir's secret sharing over a prime field: `threshold` shares determine the secret, fewer reveal nothing about it.
+"""Shamir's secret sharing over a prime field: `threshold` shares determine the secret, fewer reveal
+nothing about it.
 
 Source: Shamir, "How to share a secret", CACM 1979.
 """
@@ -30,22 +31,37 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.x < 1 or len(self.y) != SHARE_BYTES or int.from_bytes(self.y, "big") >= PRIME:
-            raise InvalidInput(f"a share needs x >= 1 and a field element of {SHARE_BYTES} bytes, got x={self.x}, {len(self.y)} bytes")
+            raise InvalidInput(
+                f"a share needs x >= 1 and a field element of {SHARE_BYTES} bytes, got x={self.x},"
+                f" {len(self.y)} bytes"
+            )
 
 
 def _draw_coefficient(entropy: Entropy) -> int:
-    # Twice the bytes leave a bias of about 2^-535 after the reduction, so that no rejection loop is needed.
+    # Twice the bytes leave a bias of about 2^-535 after the reduction, so that no rejection loop is
+    # needed.
     return int.from_bytes(entropy(2 * SHARE_BYTES), "big") % PRIME
 
 
 def split_secret(secret: bytes, num_shares: int, threshold: int, entropy: Entropy) -> list[Share]:
-    """Shares at x = 1 .. num_shares. Raises InvalidInput for another length of secret or a threshold outside 1..num_shares."""
+    """Shares at x = 1 .. num_shares.
+
+    Raises InvalidInput for another length of secret or a threshold outside 1..num_shares.
+    """
     if len(secret) != SECRET_BYTES or not 1 <= threshold <= num_shares:
         raise InvalidInput(
-            f"expected a secret of {SECRET_BYTES} bytes and a threshold in 1..{num_shares}, got {len(secret)} bytes and {threshold}"
+            f"expected a secret of {SECRET_BYTES} bytes and a threshold in 1..{num_shares}, got"
+            f" {len(secret)} bytes and {threshold}"
         )
-    coefficients = [int.from_bytes(secret, "big"), *(_draw_coefficient(entropy) for _ in range(threshold - 1))]
-    return [Share(x=x, y=_evaluate(coefficients, x).to_bytes(SHARE_BYTES, "big")) for x in range(1, num_shares + 1)]
+
+    coefficients = [
+        int.from_bytes(secret, "big"),
+        *(_draw_coefficient(entropy) for _ in range(threshold - 1)),
+    ]
+    return [
+        Share(x=x, y=_evaluate(coefficients, x).to_bytes(SHARE_BYTES, "big"))
+        for x in range(1, num_shares + 1)
+    ]
 
 
 def _evaluate(coefficients: Sequence[int], x: int) -> int:
@@ -56,10 +72,16 @@ def _evaluate(coefficients: Sequence[int], x: int) -> int:
 
 
 def join_shares(shares: Sequence[Share], threshold: int) -> bytes:
-    """The secret, by Lagrange interpolation at 0. Raises InvalidInput for too few, repeated or inconsistent shares."""
+    """The secret, by Lagrange interpolation at 0.
+
+    Raises InvalidInput for too few, repeated or inconsistent shares.
+    """
     chosen = list(shares)[:threshold]
     if len(chosen) < threshold or len({share.x for share in chosen}) != len(chosen):
-        raise InvalidInput(f"expected {threshold} distinct shares, got x = {[share.x for share in shares]}")
+        raise InvalidInput(
+            f"expected {threshold} distinct shares, got x = {[share.x for share in shares]}"
+        )
+
     secret = 0
     for share in chosen:
         numerator = 1
@@ -69,7 +91,11 @@ def join_shares(shares: Sequence[Share], threshold: int) -> bytes:
                 numerator = numerator * other.x % PRIME
                 denominator = denominator * (other.x - share.x) % PRIME
         secret += int.from_bytes(share.y, "big") * numerator * pow(denominator, -1, PRIME)
+
     secret %= PRIME
     if secret >= 2 ** (8 * SECRET_BYTES):
-        raise InvalidInput("the shares do not give a 32-byte secret: they belong to different secrets, or to another threshold")
+        raise InvalidInput(
+            "the shares do not give a 32-byte secret: they belong to different secrets, or to"
+            " another threshold"
+        )
     return secret.to_bytes(SECRET_BYTES, "big")

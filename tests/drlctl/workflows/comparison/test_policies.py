@@ -26,15 +26,26 @@ from drlctl.workflows.profiles.job_profiling import estimate_transfer_s
 from tests.drlctl.bundles import make_bundle, make_cost_model
 from tests.envs.profiles import make_profile, make_scenario
 
-BESIDE, ALONE = load_scenario("train-and-serve").replace_model("digits-cnn"), load_scenario("congested")
+BESIDE, ALONE = (
+    load_scenario("train-and-serve").replace_model("digits-cnn"),
+    load_scenario("congested"),
+)
 PROFILE = make_profile(make_scenario())
 FIXED = make_tau_rules((), BESIDE, PROFILE)
 KNOWN = [*HEURISTICS, "learned"]
 
 
 def test_the_queue_price_runs_with_every_tuned_rule() -> None:
-    """With a training job, the queue price runs with the five tuned rules for tau; without one, the usual policies run."""
-    assert tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold", "round-time")) == BESIDE_A_JOB
+    """With a training job, the queue price runs with the five tuned rules for tau; without one, the
+    usual policies run.
+    """
+    assert (
+        tuple(
+            f"queue-price, {rule} tau"
+            for rule in ("best fixed", "adaptive", "decreasing", "threshold", "round-time")
+        )
+        == BESIDE_A_JOB
+    )
     assert set(BY_DEFAULT) < {*HEURISTICS, *TUNED}
     assert make_tau_rules(BY_DEFAULT, ALONE, PROFILE) == {}
 
@@ -44,7 +55,9 @@ def test_names_have_a_policy_and_a_tau_rule() -> None:
     names = ("greedy, tau 5", "learned", "learned, tau 5", "edge-only")
     assert strip_tau_rules(names, BESIDE, KNOWN) == {"greedy", "learned", "edge-only"}
     remote = OnDevice(name="any")
-    policies = attach_tau_rules(names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED)
+    policies = attach_tau_rules(
+        names, dict.fromkeys(("greedy", "learned", "edge-only"), remote), FIXED
+    )
     assert policies["learned"] is remote
     fixed = policies["learned, tau 5"]
     assert isinstance(fixed, WithTau)
@@ -55,7 +68,12 @@ def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() ->
     """The learned policy's job starts with the tau from its training, unless the name has a rule."""
     remote = OnDevice(name="any")
     deciders = dict.fromkeys(("greedy", "learned"), remote)
-    policies = attach_tau_rules(("greedy", "learned", "learned, tau 5"), deciders, FIXED, learned=make_decided_tau(BESIDE.fit, 50))
+    policies = attach_tau_rules(
+        ("greedy", "learned", "learned, tau 5"),
+        deciders,
+        FIXED,
+        learned=make_decided_tau(BESIDE.fit, 50),
+    )
     learned, fixed = policies["learned"], policies["learned, tau 5"]
     assert policies["greedy"] is remote
     assert isinstance(learned, WithTau)
@@ -65,7 +83,9 @@ def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() ->
 
 
 def test_a_bundle_sets_the_initial_tau() -> None:
-    """A bundle's initial tau applies if it was trained with a job, and other values of tau are refused."""
+    """A bundle's initial tau applies if it was trained with a job, and other values of tau are
+    refused.
+    """
     assert BESIDE.job is not None
     traits = JobTraits(taus=BESIDE.job.taus, tau=50, step_s=0.1, up_bytes=1e5, initial_loss=2.3)
     bundle = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), job=traits))
@@ -79,7 +99,12 @@ def test_a_bundle_sets_the_initial_tau() -> None:
 def test_a_bundle_of_another_model_is_refused() -> None:
     """The error names both models and the command that trains the right bundle."""
     other = make_bundle(cost_model=msgspec.structs.replace(make_cost_model(), model="rooms"))
-    with pytest.raises(InvalidBundle, match=r"for model 'rooms', the scenario uses model 'digits-cnn': .*`drlctl train congested`"):
+    with pytest.raises(
+        InvalidBundle,
+        match=(
+            r"for model 'rooms', the scenario uses model 'digits-cnn': .*`drlctl train congested`"
+        ),
+    ):
         make_learned_rule(other, ALONE)
 
 

@@ -55,48 +55,95 @@ def test_bundles_that_differ_only_in_their_seed_are_one_policy(tmp_path: Path) -
     ):
         bundle = make_bundle(seed=seed)
         provenance = replace(bundle.manifest.provenance, seed=seed, settings_digest=digest)
-        save_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)), tmp_path / name)
+        save_bundle(
+            replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)),
+            tmp_path / name,
+        )
     scenario = drlctl.load_scenario("congested", settings=SHORT)
 
     def count_trainings(*names: str) -> dict[str, int]:
-        summary = drlctl.evaluate(scenario, ["greedy"], bundle=[tmp_path / name for name in names], episodes=2, out=tmp_path / "runs")
+        summary = drlctl.evaluate(
+            scenario,
+            ["greedy"],
+            bundle=[tmp_path / name for name in names],
+            episodes=2,
+            out=tmp_path / "runs",
+        )
         return {Path(name).name: policy.trainings for name, policy in summary.policies.items()}
 
     assert count_trainings("first", "second") == {"greedy": 1, "learned": 2}
-    assert [row["training_seed"] for row in _read_csv(next(tmp_path.glob("runs/*/episodes.csv")))] == ["", "", "4", "4", "7", "7"]
-    assert count_trainings("first", "second", "other", "old", "older") == {"greedy": 1, "first": 2, "other": 1, "old": 1, "older": 1}
+    assert [
+        row["training_seed"] for row in _read_csv(next(tmp_path.glob("runs/*/episodes.csv")))
+    ] == ["", "", "4", "4", "7", "7"]
+    assert count_trainings("first", "second", "other", "old", "older") == {
+        "greedy": 1,
+        "first": 2,
+        "other": 1,
+        "old": 1,
+        "older": 1,
+    }
     with pytest.raises(InvalidInput, match="same training seed, 7"):
         count_trainings("second", "copy")
 
 
 def test_a_training_records_all_its_settings_but_the_seed(tmp_path: Path) -> None:
     def train(seed: int, *settings: str) -> str:
-        scenario = drlctl.load_scenario("congested", settings=[*SHORT, "training.num_envs=4", "training.varied_share=0", *settings])
-        return drlctl.train(scenario, timesteps=96, seed=seed, out=tmp_path).bundle.manifest.provenance.settings_digest
+        scenario = drlctl.load_scenario(
+            "congested",
+            settings=[*SHORT, "training.num_envs=4", "training.varied_share=0", *settings],
+        )
+        return drlctl.train(
+            scenario, timesteps=96, seed=seed, out=tmp_path
+        ).bundle.manifest.provenance.settings_digest
 
     assert train(0) == train(1) != train(0, "training.settings.gamma=0.5")
 
 
 @pytest.mark.parametrize("name", ONE_SERVER)
 @pytest.mark.parametrize(("best", "slow"), [("edge", "cloud"), ("cloud", "edge")])
-def test_a_published_baseline_gets_its_best_server(name: str, best: str, slow: str, tmp_path: Path) -> None:
+def test_a_published_baseline_gets_its_best_server(
+    name: str, best: str, slow: str, tmp_path: Path
+) -> None:
     speeds = ["topology.device.full_model_s=0.2", f"topology.{slow}.full_model_s=0.15"]
     scenario = drlctl.load_scenario("calm", settings=[*SHORT, *speeds, "workload.deadline_s=2"])
-    found = drlctl.evaluate(scenario, [name, f"{name} {best}", f"{name} {slow}"], episodes=2, out=tmp_path).policies
-    assert found[name].cost_mean == found[f"{name} {best}"].cost_mean < found[f"{name} {slow}"].cost_mean
+    found = drlctl.evaluate(
+        scenario, [name, f"{name} {best}", f"{name} {slow}"], episodes=2, out=tmp_path
+    ).policies
+    assert (
+        found[name].cost_mean
+        == found[f"{name} {best}"].cost_mean
+        < found[f"{name} {slow}"].cost_mean
+    )
 
 
 def test_a_site_is_evaluated_with_the_server_that_it_uses() -> None:
-    assert [_find_policy_spec(policy_spec, ()) for policy_spec in ("dads", "dads cloud")] == ["dads edge", "dads cloud"]
+    assert [_find_policy_spec(policy_spec, ()) for policy_spec in ("dads", "dads cloud")] == [
+        "dads edge",
+        "dads cloud",
+    ]
 
 
 def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: Path) -> None:
     """The columns stay, and a summary that was stored with such a value loses it."""
-    run_here("evaluate", "--simulated", "--policy", "device-only", "--episodes", "2", "--name", "one", cwd=tmp_path)
+    run_here(
+        "evaluate",
+        "--simulated",
+        "--policy",
+        "device-only",
+        "--episodes",
+        "2",
+        "--name",
+        "one",
+        cwd=tmp_path,
+    )
     run = tmp_path / "runs" / "one"
     stored = json.loads((run / "summary.json").read_text())
     assert stored["policies"]["device-only"]["latency_p99_s"] is None
-    assert {row["latency_p99_s"] for name in ("episodes.csv", "tables/policies.csv") for row in _read_csv(run / name)} == {""}
+    assert {
+        row["latency_p99_s"]
+        for name in ("episodes.csv", "tables/policies.csv")
+        for row in _read_csv(run / name)
+    } == {""}
     assert ">SLO" in (run / "tables/policies.tex").read_text()
 
     stored["policies"]["device-only"]["latency_p99_s"] = 0.3
@@ -114,23 +161,47 @@ def first(observation):
 
 
 def test_functions_as_training_seeds_in_a_sweep(run_here: RunHere, tmp_path: Path) -> None:
-    """Each value has the costs of a plain evaluation with that setting, and episodes.csv has the parts of their mean."""
+    """Each value has the costs of a plain evaluation with that setting, and episodes.csv has the
+    parts of their mean.
+    """
     (tmp_path / "own.py").write_text(FUNCTIONS)
     policies = ("--policy", "greedy", "--policy", "mine=own.py:cheapest,own.py:first")
-    arguments = ("evaluate", "--simulated", *policies, "--episodes", "2", "--requests", "20", "--json")
-    done = run_here(*arguments, "--sweep", "workload.deadline_s=100ms,400ms", "--name", "swept", cwd=tmp_path)
+    arguments = (
+        "evaluate",
+        "--simulated",
+        *policies,
+        "--episodes",
+        "2",
+        "--requests",
+        "20",
+        "--json",
+    )
+    done = run_here(
+        *arguments, "--sweep", "workload.deadline_s=100ms,400ms", "--name", "swept", cwd=tmp_path
+    )
     assert done.returncode == 0, done.stderr
-    (plain,) = json.loads(run_here(*arguments, "--set", "workload.deadline_s=400ms", cwd=tmp_path).stdout)
+    (plain,) = json.loads(
+        run_here(*arguments, "--set", "workload.deadline_s=400ms", cwd=tmp_path).stdout
+    )
 
     run = tmp_path / "runs" / "swept"
-    costs = {(row["workload.deadline_s"], row["policy"]): float(row["cost_mean"]) for row in _read_csv(run / "tables/sweep.csv")}
-    assert costs["400ms", "mine"] == plain["policies"]["mine"]["cost_mean"] != costs["100ms", "mine"]
+    costs = {
+        (row["workload.deadline_s"], row["policy"]): float(row["cost_mean"])
+        for row in _read_csv(run / "tables/sweep.csv")
+    }
+    assert (
+        costs["400ms", "mine"] == plain["policies"]["mine"]["cost_mean"] != costs["100ms", "mine"]
+    )
     assert (run / "plots/sweep.pdf").exists()
 
     rows = [row for row in _read_csv(run / "value-2/episodes.csv") if row["policy"] == "mine"]
-    assert [(row["training_seed"], row["episode_seed"]) for row in rows] == list(itertools.product("01", ("700000", "700001")))
+    assert [(row["training_seed"], row["episode_seed"]) for row in rows] == list(
+        itertools.product("01", ("700000", "700001"))
+    )
     assert len({row["cost_mean"] for row in rows}) == 4
-    assert np.mean([float(row["cost_mean"]) for row in rows]) == pytest.approx(costs["400ms", "mine"])
+    assert np.mean([float(row["cost_mean"]) for row in rows]) == pytest.approx(
+        costs["400ms", "mine"]
+    )
 
 
 @pytest.mark.parametrize(
@@ -144,16 +215,29 @@ def test_functions_as_training_seeds_in_a_sweep(run_here: RunHere, tmp_path: Pat
 )
 def test_a_misleading_sweep_is_refused(sweep: str, reason: str, tmp_path: Path) -> None:
     with pytest.raises(InvalidInput, match=reason):
-        drlctl.sweep("congested", *parse_sweep(sweep), ["greedy"], own={"first": lambda observation: 0}, episodes=2, out=tmp_path)
+        drlctl.sweep(
+            "congested",
+            *parse_sweep(sweep),
+            ["greedy"],
+            own={"first": lambda observation: 0},
+            episodes=2,
+            out=tmp_path,
+        )
     assert not any(tmp_path.iterdir())
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("needs_fallback", [False, True])
-def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Episodes that are simulated in several parts give the same table as all at once, also if one part needs the other simulator."""
+def test_parts_on_a_cluster_give_the_same(
+    needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Episodes that are simulated in several parts give the same table as all at once, also if one
+    part needs the other simulator.
+    """
     scenario, profile = resolve("congested", None)
-    few = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20))
+    few = msgspec.structs.replace(
+        scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20)
+    )
     choose = Static.choose
 
     def choose_for_pairs(self: Static, raw: RawState) -> np.ndarray:
@@ -163,13 +247,26 @@ def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pyt
 
     def evaluate(ray: str) -> dict[str, PolicySummary]:
         _, summary = evaluate_simulated(
-            few, profile, names=["greedy", "edge-only"], num_episodes=5, root=tmp_path, ray=ray, progress=ignore_progress
+            few,
+            profile,
+            names=["greedy", "edge-only"],
+            num_episodes=5,
+            root=tmp_path,
+            ray=ray,
+            progress=ignore_progress,
         )
         assert summary.simulator == ("event-driven" if needs_fallback else "compiled")
-        return {name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None) for name, one in summary.policies.items()}
+        return {
+            name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None)
+            for name, one in summary.policies.items()
+        }
 
-    def in_turn(function: Function[object], parts: list[Part], *, ray: str, progress: Progress) -> Iterator[tuple[Part, object]]:
-        return ((pickle.loads(pickle.dumps(part)), function(part, progress)) for part in reversed(parts))
+    def in_turn(
+        function: Function[object], parts: list[Part], *, ray: str, progress: Progress
+    ) -> Iterator[tuple[Part, object]]:
+        return (
+            (pickle.loads(pickle.dumps(part)), function(part, progress)) for part in reversed(parts)
+        )
 
     monkeypatch.setattr(Static, "choose", choose_for_pairs)
     monkeypatch.setattr(simulation, "EPISODES_PER_PART", 2)
@@ -185,7 +282,13 @@ def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
     _, summary = evaluate_simulated(
-        few, profile, names=["queue-price"], reference="clairvoyant", num_episodes=96, root=tmp_path, progress=ignore_progress
+        few,
+        profile,
+        names=["queue-price"],
+        reference="clairvoyant",
+        num_episodes=96,
+        root=tmp_path,
+        progress=ignore_progress,
     )
     regret = summary.policies["queue-price"].difference
     assert regret is not None
@@ -196,7 +299,12 @@ def test_an_unknown_reference_is_refused(tmp_path: Path) -> None:
     """The error names those that take part."""
     with pytest.raises(InvalidInput, match="greedy"):
         evaluate_simulated(
-            *resolve("congested", None), names=["greedy"], reference="best", num_episodes=2, root=tmp_path, progress=ignore_progress
+            *resolve("congested", None),
+            names=["greedy"],
+            reference="best",
+            num_episodes=2,
+            root=tmp_path,
+            progress=ignore_progress,
         )
     assert not any(tmp_path.iterdir())
 
@@ -215,13 +323,27 @@ def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path
     """The output names the simulator, and `drlctl report` reads the run."""
     (tmp_path / "own.py").write_text(OWN_GREEDY)
     policies = ("--policy", "greedy", "--policy", "own.py:Own")
-    done = run_here("evaluate", "--simulated", *policies, "--episodes", "3", "--requests", "30", "--name", "own", cwd=tmp_path)
+    done = run_here(
+        "evaluate",
+        "--simulated",
+        *policies,
+        "--episodes",
+        "3",
+        "--requests",
+        "30",
+        "--name",
+        "own",
+        cwd=tmp_path,
+    )
     assert done.returncode == 0, done.stderr
     assert "all policies in the event-driven simulator" in done.stdout
     assert run_here("report", "runs/own", "--no-html", cwd=tmp_path).stdout == done.stdout
     summary = json.loads(run_here("report", "runs/own", "--no-html", "--json", cwd=tmp_path).stdout)
     nothing = {"mean": 0.0, "low": 0.0, "high": 0.0}
-    assert summary["policies"]["own.py:Own"]["difference"] == {"absolute": nothing, "relative": nothing}
+    assert summary["policies"]["own.py:Own"]["difference"] == {
+        "absolute": nothing,
+        "relative": nothing,
+    }
     assert not list(tmp_path.glob("runs/own/*.jsonl"))
 
 
@@ -236,6 +358,14 @@ def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: 
     fast = {*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}
     assert all(summary["policies"].keys() == fast for summary in summaries)
     many = tmp_path / "runs" / "many"
-    assert {path.name for path in many.iterdir()} == {"scenarios.tex", *(summary["run"] for summary in summaries)}
-    assert sorted(path.name for path in many.glob("*/tables/*")) == ["policies.csv", "policies.csv", "policies.tex", "policies.tex"]
+    assert {path.name for path in many.iterdir()} == {
+        "scenarios.tex",
+        *(summary["run"] for summary in summaries),
+    }
+    assert sorted(path.name for path in many.glob("*/tables/*")) == [
+        "policies.csv",
+        "policies.csv",
+        "policies.tex",
+        "policies.tex",
+    ]
     assert run_here(*arguments, cwd=tmp_path).returncode == 2

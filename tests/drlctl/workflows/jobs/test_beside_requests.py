@@ -46,7 +46,10 @@ def test_only_train_and_serve_trains_its_model() -> None:
 def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:
     """Times that a busy host has measured are replaced, unless the stages differ."""
     first = load_manifest(digits_model)
-    slow = {name: replace(info, stage_reference_s=(1.0,) * first.num_stages) for name, info in first.variants.items()}
+    slow = {
+        name: replace(info, stage_reference_s=(1.0,) * first.num_stages)
+        for name, info in first.variants.items()
+    }
     later = replace(first, variants=slow)
     assert copy_reference_times(first, later) == first
     other = replace(later, exit_ends=(2, *later.exit_ends[1:]))
@@ -56,9 +59,14 @@ def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:
 @pytest.mark.long
 @pytest.mark.live
 def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> None:
-    """A release comes into use while all requests get answers, and plain PyTorch answers like the kept model with the kept weights."""
+    """A release comes into use while all requests get answers, and plain PyTorch answers like the
+    kept model with the kept weights.
+    """
     (tmp_path / "loop.toml").write_text(SCENARIO)
-    with up(tmp_path, tmp_path / "loop.toml", "--out", str(tmp_path / "runs")) as running, Client() as client:
+    with (
+        up(tmp_path, tmp_path / "loop.toml", "--out", str(tmp_path / "runs")) as running,
+        Client() as client,
+    ):
         (run,) = (tmp_path / "runs").iterdir()
         first = ensure_model("digits-mlp")
         examples = load_sample(first, "validation").select_rows(slice(40))
@@ -68,7 +76,16 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
         points = running.read_snapshot()["points"]
         running.process.terminate()
         errors = running.process.communicate()[1].decode()
-    assert np.mean([response.prediction == str(label) for response, label in zip(responses, examples.labels, strict=True)]) > 0.6
+
+    assert (
+        np.mean(
+            [
+                response.prediction == str(label)
+                for response, label in zip(responses, examples.labels, strict=True)
+            ]
+        )
+        > 0.6
+    )
     assert running.process.returncode == 0
     assert any(point["num_labelled"] for point in points)
     assert not any(point["num_missed"] for point in points)
@@ -77,4 +94,6 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
     network.load_state_dict(load_file(run / "weights.safetensors"), strict=True)
     engine = Engine(run / "model")
     (served,) = engine.run("fp32", 0, engine.manifest.num_stages, 0, examples.inputs(0))
-    np.testing.assert_allclose(served, network(torch.tensor(examples.images[0])).detach().numpy(), atol=1e-4)
+    np.testing.assert_allclose(
+        served, network(torch.tensor(examples.images[0])).detach().numpy(), atol=1e-4
+    )

@@ -1,4 +1,6 @@
-"""The job that the options of `drlctl fit` describe, and refusals of those that would have no effect."""
+"""The job that the options of `drlctl fit` describe, and refusals of those that would have no
+effect.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +24,31 @@ data = { num_clients = 2, partition = "iid" }
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("--set=fit.labels_stay=true",), "fit.labels_stay has an effect only with --architecture split; this job is federated"),
+        (
+            ("--set=fit.labels_stay=true",),
+            "fit.labels_stay has an effect only with --architecture split; this job is federated",
+        ),
         (("--set=fit.cut=2",), "fit.cut has an effect only with --architecture split"),
-        (("--set=fit.edge_rounds=1",), "fit.edge_rounds has an effect only with --architecture hierarchical"),
-        (("--set=fit.data.alpha=0.1", "--set=fit.data.partition=iid"), "alpha has an effect only with fit.data.partition=dirichlet"),
-        (("--set=fit.aggregator=median", "--architecture", "gossip"), "fit.aggregator has an effect only with --architecture federated"),
+        (
+            ("--set=fit.edge_rounds=1",),
+            "fit.edge_rounds has an effect only with --architecture hierarchical",
+        ),
+        (
+            ("--set=fit.data.alpha=0.1", "--set=fit.data.partition=iid"),
+            "alpha has an effect only with fit.data.partition=dirichlet",
+        ),
+        (
+            ("--set=fit.aggregator=median", "--architecture", "gossip"),
+            "fit.aggregator has an effect only with --architecture federated",
+        ),
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
         (("--no-canary",), "only with --release"),
         (("--no-trial",), "--no-trial is now --no-canary"),
     ],
 )
-def test_an_option_without_effect_is_refused(run_here: RunHere, tmp_path: Path, options: tuple[str, ...], message: str) -> None:
+def test_an_option_without_effect_is_refused(
+    run_here: RunHere, tmp_path: Path, options: tuple[str, ...], message: str
+) -> None:
     """A usage error names the setting that it needs."""
     ran = run_here("fit", "calm", *options, cwd=tmp_path)
     assert ran.returncode == 2, ran.stderr

@@ -67,7 +67,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A running site. Its shop-2 lies, or hangs once the file tmp_path/hang exists."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     settings = Settings(classes=tuple(f"c{index}" for index in range(NUM_CLASSES)))
-    options = ModelOptions(name="net", shape=(1, NUM_CLASSES), variants=("fp32",), settings=settings)
+    options = ModelOptions(
+        name="net", shape=(1, NUM_CLASSES), variants=("fp32",), settings=settings
+    )
     prepare_site(tmp_path / "site", f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
     publish(tmp_path / "site", [build_own(add_spec(FACTORY, options))])
 

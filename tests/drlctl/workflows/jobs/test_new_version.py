@@ -1,4 +1,6 @@
-"""A new version harms nobody silently: real jobs in one process, whose data or weights are broken on purpose."""
+"""A new version harms nobody silently: real jobs in one process, whose data or weights are broken
+on purpose.
+"""
 
 from __future__ import annotations
 
@@ -50,16 +52,26 @@ from tests.runtime.training.wires import FEDNOVA, Wires, wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("new version")]
 
-OWN = DataSpec(source="parts", partition="own", num_clients=3, classes=("good", "crack"), held_back=0.5)
+OWN = DataSpec(
+    source="parts", partition="own", num_clients=3, classes=("good", "crack"), held_back=0.5
+)
 JOB = FitJob(
-    name="j", model="inspector", data=OWN, rounds=2, round_deadline_s=1000.0, local=LocalSpec(learning_rate=0.5), tau=TauSpec(tau=10)
+    name="j",
+    model="inspector",
+    data=OWN,
+    rounds=2,
+    round_deadline_s=1000.0,
+    local=LocalSpec(learning_rate=0.5),
+    tau=TauSpec(tau=10),
 )
 
 
 def inspector() -> nn.Module:
     """Finds a crack if the first reading is above 0."""
     network = nn.Sequential(nn.Linear(2, 2))
-    network.load_state_dict({"0.weight": torch.tensor([[0.0, 0.0], [1.0, 0.0]]), "0.bias": torch.zeros(2)})
+    network.load_state_dict(
+        {"0.weight": torch.tensor([[0.0, 0.0], [1.0, 0.0]]), "0.bias": torch.zeros(2)}
+    )
     return network
 
 
@@ -72,13 +84,20 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DRLCTL_MODELS", str(tmp_path_factory.mktemp("models")))
         for name in ("inspector", "normalised"):
-            options = ModelOptions(name=name, shape=(1, 2), variants=("fp32",), settings=Settings(classes=OWN.classes))
+            options = ModelOptions(
+                name=name, shape=(1, 2), variants=("fp32",), settings=Settings(classes=OWN.classes)
+            )
             build_own(add_spec(f"{__name__}:{name}", options))
         yield
 
 
-def write_parts(folder: Path, crack_share: float = 0.05, signals: Any = ((0.5, 0),) * 3, scales: Any = (1,) * 3) -> dict[str, Path]:
-    """Device -> its file. The mean readings are a device's signal for cracks, and the opposite for good parts."""
+def write_parts(
+    folder: Path, crack_share: float = 0.05, signals: Any = ((0.5, 0),) * 3, scales: Any = (1,) * 3
+) -> dict[str, Path]:
+    """Device -> its file.
+
+    The mean readings are a device's signal for cracks, and the opposite for good parts.
+    """
     rng = np.random.default_rng(0)
     files = {}
     for number, (signal, scale) in enumerate(zip(signals, scales, strict=True)):
@@ -101,29 +120,46 @@ def judge(report: FitReport) -> VersionComparison:
 
 
 def show(report: FitReport) -> str:
-    print_report(make_fit_report(FitRun(folder="", emulated=(), jobs=(summarise_fit(JOB, report.records),)), {}), text := io.StringIO())
+    print_report(
+        make_fit_report(
+            FitRun(folder="", emulated=(), jobs=(summarise_fit(JOB, report.records),)), {}
+        ),
+        text := io.StringIO(),
+    )
     return text.getvalue()
 
 
 def assert_held_back(comparison: VersionComparison, reason: str, site: Path) -> None:
     """The error has the reason, and the command with which the owner insists."""
-    version = TrainedVersion(model="net", version="b", old_version="a", folder="net-b", comparison=comparison)
+    version = TrainedVersion(
+        model="net", version="b", old_version="a", folder="net-b", comparison=comparison
+    )
     with pytest.raises(InvalidRelease, match=f"{reason}.*drlctl release net-b"):
         release_trained(site, version)
 
 
 @pytest.mark.parametrize(
     "changes",
-    [{}, {"secure_aggregation": True}, {"architecture": "hierarchical"}, {"sample_fraction": 0.3}, {"target_accuracy": 0.8, "rounds": 9}],
+    [
+        {},
+        {"secure_aggregation": True},
+        {"architecture": "hierarchical"},
+        {"sample_fraction": 0.3},
+        {"target_accuracy": 0.8, "rounds": 9},
+    ],
     ids=",".join,
 )
-def test_a_version_that_loses_a_rare_class_is_held_back(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_a_version_that_loses_a_rare_class_is_held_back(
+    tmp_path: Path, changes: dict[str, Any]
+) -> None:
     report, _ = train(write_parts(tmp_path), **changes)
     comparison = judge(report)
     assert comparison.changes[0].low > 0.1, "the average is much better"
     assert not comparison.unmeasured
     assert_held_back(comparison, "not better.*clearly worse for class crack", tmp_path)
-    assert [line.split()[1] for line in show(report).splitlines() if "clearly worse" in line] == ["crack"]
+    assert [line.split()[1] for line in show(report).splitlines() if "clearly worse" in line] == [
+        "crack"
+    ]
 
 
 def test_a_version_that_harms_one_client_is_held_back(tmp_path: Path) -> None:
@@ -186,7 +222,9 @@ def test_a_better_version_does_without_a_client_and_names_it(
     job, start = build_model_job(replace(JOB, architecture=architecture))
     with wires(job, start=start, own=write_parts(tmp_path, 0.5, [(0.5, 2)] * 3)) as nodes:
         if fault == "no reply":
-            nodes.fate = lambda source, _, sent: int(source != "device-2" or not is_evaluation(sent))
+            nodes.fate = lambda source, _, sent: int(
+                source != "device-2" or not is_evaluation(sent)
+            )
         else:
             forge_counts(nodes, "device-2", lambda rows: rows[:1] if fault == "only totals" else [])
         comparison = judge(nodes.run())
@@ -209,7 +247,9 @@ def test_the_sums_of_an_older_edge_do_not_suffice(
     assert_held_back(judge(report), "not shown to be better.*upgrade the edges", tmp_path)
 
 
-def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(tmp_path: Path) -> None:
+def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(
+    tmp_path: Path,
+) -> None:
     job, start = build_model_job(replace(JOB, rounds=4, folder=str(tmp_path / "j")))
     files = write_parts(tmp_path)
     away = {"device-2"}
@@ -218,21 +258,37 @@ def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(tmp
         away.clear()
         nodes.restart("cloud")
         report = nodes.run()
-    assert [one.old for one in judge(report).changes] == [one.old for one in judge(train(files)[0]).changes]
+
+    assert [one.old for one in judge(report).changes] == [
+        one.old for one in judge(train(files)[0]).changes
+    ]
     assert "2 of 4 rounds went without device-2: it has not joined" in show(report)
 
 
 def test_the_verdict_says_what_it_does_not_know(tmp_path: Path) -> None:
     job = FitJob(data=DataSpec(classes=("good", "crack", "dent")))
-    words = compare_versions(job, VersionOutcomes([(0, 50, 0, 50), (0, 0, 2, 0), (0, 0, 0, 0)])).describe()
-    assert words.endswith("perhaps worse for class crack (0.0% against 100.0%); not enough evidence for class crack, class dent")
-    assert_held_back(compare_versions(job, VersionOutcomes([(1, 1, 1, 9)] * 3)), "not better", tmp_path)
+    words = compare_versions(
+        job, VersionOutcomes([(0, 50, 0, 50), (0, 0, 2, 0), (0, 0, 0, 0)])
+    ).describe()
+    assert words.endswith(
+        "perhaps worse for class crack (0.0% against 100.0%); not enough evidence for class crack,"
+        " class dent"
+    )
+    assert_held_back(
+        compare_versions(job, VersionOutcomes([(1, 1, 1, 9)] * 3)), "not better", tmp_path
+    )
     assert_held_back(compare_versions(job, None), "cannot be compared", tmp_path)
 
 
-@pytest.mark.parametrize(("outcomes", "may_be_chance"), [((1, 3, 1, 10), True), ((100, 300, 100, 1000), False)])
-def test_the_verdict_says_when_a_gain_may_be_chance(outcomes: tuple[int, int, int, int], may_be_chance: bool) -> None:
-    comparison = compare_versions(FitJob(data=DataSpec(classes=("good",))), VersionOutcomes([outcomes]))
+@pytest.mark.parametrize(
+    ("outcomes", "may_be_chance"), [((1, 3, 1, 10), True), ((100, 300, 100, 1000), False)]
+)
+def test_the_verdict_says_when_a_gain_may_be_chance(
+    outcomes: tuple[int, int, int, int], may_be_chance: bool
+) -> None:
+    comparison = compare_versions(
+        FitJob(data=DataSpec(classes=("good",))), VersionOutcomes([outcomes])
+    )
     assert comparison.is_better
     assert ("may be chance" in comparison.describe()) == may_be_chance
 
@@ -241,7 +297,12 @@ def test_the_verdict_says_when_a_gain_may_be_chance(outcomes: tuple[int, int, in
 def test_chance_alone_rarely_harms_one_of_many_classes(count: int) -> None:
     job = FitJob(data=DataSpec(classes=tuple(map(str, range(50)))))
     draws = np.random.default_rng(0).multinomial(count, [0.1, 0.15, 0.15, 0.6], (200, 50))
-    assert np.mean([bool(compare_versions(job, VersionOutcomes(draw)).harms) for draw in draws.tolist()]) <= 0.05
+    assert (
+        np.mean(
+            [bool(compare_versions(job, VersionOutcomes(draw)).harms) for draw in draws.tolist()]
+        )
+        <= 0.05
+    )
 
 
 def move_threshold(threshold: float) -> tuple[np.ndarray, np.ndarray]:
@@ -251,11 +312,22 @@ def move_threshold(threshold: float) -> tuple[np.ndarray, np.ndarray]:
 
 @pytest.fixture
 def divided(tmp_path: Path) -> FitJob:
-    return build_model_job(replace(JOB, data=replace(OWN, source=str(write_parts(tmp_path, 0.1)["device-0"]), partition="iid"))).job
+    return build_model_job(
+        replace(
+            JOB,
+            data=replace(OWN, source=str(write_parts(tmp_path, 0.1)["device-0"]), partition="iid"),
+        )
+    ).job
 
 
-def test_a_job_beside_requests_does_not_release_a_blind_model(divided: FitJob, tmp_path: Path) -> None:
-    releaser = VersionReleaser(Mock(config=divided, fetch_weights=lambda: move_threshold(99)), tmp_path / "site", RunFolder(tmp_path))
+def test_a_job_beside_requests_does_not_release_a_blind_model(
+    divided: FitJob, tmp_path: Path
+) -> None:
+    releaser = VersionReleaser(
+        Mock(config=divided, fetch_weights=lambda: move_threshold(99)),
+        tmp_path / "site",
+        RunFolder(tmp_path),
+    )
     with pytest.raises(InvalidRelease, match="clearly worse for class crack"):
         releaser._release_if_better(1)
 
@@ -275,15 +347,24 @@ def test_a_class_is_not_lost_in_small_steps(divided: FitJob, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
-def test_the_report_says_why_a_client_fails_in_every_round(tmp_path: Path, architecture: str) -> None:
-    report, _ = train(write_parts(tmp_path, scales=(1, 1e37, 1)), model="normalised", architecture=architecture)
+def test_the_report_says_why_a_client_fails_in_every_round(
+    tmp_path: Path, architecture: str
+) -> None:
+    report, _ = train(
+        write_parts(tmp_path, scales=(1, 1e37, 1)), model="normalised", architecture=architecture
+    )
     assert "2 of 2 rounds went without device-1: an update has infinities or NaN" in show(report)
 
 
 def test_the_report_counts_a_failed_attempt(tmp_path: Path) -> None:
     job, start = build_model_job(replace(JOB, round_deadline_s=1.5))
     arrivals = iter([0, 0, 0])
-    with wires(job, lambda _, __, sent: next(arrivals, 1) if isinstance(sent, Contribution) else 1, start, write_parts(tmp_path)) as nodes:
+    with wires(
+        job,
+        lambda _, __, sent: next(arrivals, 1) if isinstance(sent, Contribution) else 1,
+        start,
+        write_parts(tmp_path),
+    ) as nodes:
         assert "1 of 2 rounds went without attempt 1: no quorum" in show(nodes.run())
 
 
@@ -299,19 +380,30 @@ def test_secure_aggregation_gives_the_plain_result_for_raw_readings(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("model", "scale"), [("inspector", 1e4), ("normalised", 1e12)])
-def test_secure_aggregation_says_what_it_cannot_sum(tmp_path: Path, model: str, scale: float) -> None:
-    report, _ = train(write_parts(tmp_path, scales=(scale,) * 3), model=model, secure_aggregation=True)
+def test_secure_aggregation_says_what_it_cannot_sum(
+    tmp_path: Path, model: str, scale: float
+) -> None:
+    report, _ = train(
+        write_parts(tmp_path, scales=(scale,) * 3), model=model, secure_aggregation=True
+    )
     assert report.phase == "failed"
     assert "scale the inputs" in report.message
 
 
 @pytest.mark.parametrize("lost", [Contribution, Revealed])
-def test_secure_aggregation_hides_the_classes_of_a_client_even_if_the_comparison_fails(tmp_path: Path, lost: type) -> None:
+def test_secure_aggregation_hides_the_classes_of_a_client_even_if_the_comparison_fails(
+    tmp_path: Path, lost: type
+) -> None:
     job, start = build_model_job(replace(JOB, secure_aggregation=True, round_deadline_s=30.0))
     num_rows = {}
 
     def fate(source: str, target: str, message: Message) -> int:
-        if isinstance(message, Contribution) and message.scores and message.scores.by_class and target == "edge":
+        if (
+            isinstance(message, Contribution)
+            and message.scores
+            and message.scores.by_class
+            and target == "edge"
+        ):
             num_rows[source] = len(message.scores.by_class)
         return int(not (num_rows and source == "device-2" and isinstance(message, lost)))
 

@@ -52,11 +52,15 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of the device of a site in tmp_path/site, which serves `shades`."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     settings = Settings(mean=MEAN, std=STD, classes=(*COLOURS, "d", "e"))
-    model = build_own(add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings)))
+    model = build_own(
+        add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings))
+    )
     data = paint_shops(tmp_path)["device-0"]
     (data / "train/red/phone.heic").touch()
     prepare_site(tmp_path / "site", f"tcp://127.0.0.1:{find_free_port()}", "127.0.0.1:0")
-    publish(tmp_path / "site", [model], settings=[*DESCRIPTION, f"fit.data.classes={list(COLOURS)}"])
+    publish(
+        tmp_path / "site", [model], settings=[*DESCRIPTION, f"fit.data.classes={list(COLOURS)}"]
+    )
     with ExitStack() as stack:
         stack.enter_context(use_home(tmp_path))
         controller = stack.enter_context(daemon(tmp_path / "site"))
@@ -68,7 +72,9 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 @pytest.mark.long
 @pytest.mark.live
 @pytest.mark.timeout(600)
-def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_site_learns_tau_and_its_jobs_use_it(
+    device: str, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 4)
     monkeypatch.setattr("drlctl.agents.training.tau_agents.NUM_IMITATION_STEPS", 5)
     monkeypatch.setattr("drlctl.agents.tuning.tau_rules.NUM_EPISODES", 2)
@@ -96,7 +102,9 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     assert "device leaves out 1 file" in run("fit --no-build --name first")
     tally = read_rounds("first")[-1].held_back["device"]
     state = load_file(tmp_path / "runs/first/weights.safetensors")
-    assert (tally.num_right, tally.loss) == pytest.approx(plain_replies(state, tmp_path / "device-0"), abs=1e-4)
+    assert (tally.num_right, tally.loss) == pytest.approx(
+        plain_replies(state, tmp_path / "device-0"), abs=1e-4
+    )
     last = read_site_job(site, "shades")
     assert last is not None
     assert [record.tau for record in last.rounds] == 10 * [36 // 8]
@@ -143,11 +151,16 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     with ThreadPoolExecutor() as pool:
         asking = pool.submit(ask)
         try:
-            run("fit --no-build --name third --rounds 30 --set fit.tau.rule=decided --set fit.tau.tau=7")
+            run(
+                "fit --no-build --name third --rounds 30 --set fit.tau.rule=decided --set"
+                " fit.tau.tau=7"
+            )
         finally:
             is_over.set()
         asking.result()
-    assert ensure_model(version.model) == Path(version.folder), "the job has started from the version in use"
+    assert ensure_model(version.model) == Path(version.folder), (
+        "the job has started from the version in use"
+    )
     first, *_, final = read_rounds("third")
     assert first.tau == 7
     assert final.tau in learned.taus
@@ -156,17 +169,36 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
 
 
 @pytest.mark.parametrize(
-    ("given", "step_s", "kept"), [(TAUS, 0.1, TAUS), (TAUS, 1.6, (1, 2, 5, 10)), (TAUS, 99.0, (1, 2)), ((1, 100), 1.6, (1, 100))]
+    ("given", "step_s", "kept"),
+    [
+        (TAUS, 0.1, TAUS),
+        (TAUS, 1.6, (1, 2, 5, 10)),
+        (TAUS, 99.0, (1, 2)),
+        ((1, 100), 1.6, (1, 100)),
+    ],
 )
-def test_slow_devices_get_only_small_default_taus(given: tuple[int, ...], step_s: float, kept: tuple[int, ...]) -> None:
+def test_slow_devices_get_only_small_default_taus(
+    given: tuple[int, ...], step_s: float, kept: tuple[int, ...]
+) -> None:
     assert leave_out_slow_taus(JobConfig(taus=given), step_s).taus == kept
 
 
 @pytest.mark.slow
-def test_the_site_config_comes_between_the_defaults_and_the_options(digits_model: Path, tmp_path: Path) -> None:
+def test_the_site_config_comes_between_the_defaults_and_the_options(
+    digits_model: Path, tmp_path: Path
+) -> None:
     prepare_site(tmp_path, "tcp://127.0.0.1:7000", "127.0.0.1:0")
-    publish(tmp_path, [digits_model], settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"])
+    publish(
+        tmp_path,
+        [digits_model],
+        settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"],
+    )
     job = load_site_job(tmp_path, [], "").fit
-    assert (job.model, job.data.source, job.local.optimiser, job.local.epochs) == ("digits-cnn", "stock", "sgd", 3)
+    assert (job.model, job.data.source, job.local.optimiser, job.local.epochs) == (
+        "digits-cnn",
+        "stock",
+        "sgd",
+        3,
+    )
     job = load_site_job(tmp_path, as_settings(tau="5"), "other").fit
     assert (job.data.source, job.local.epochs, job.tau.tau) == ("other", 0, 5)

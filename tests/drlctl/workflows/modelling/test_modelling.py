@@ -23,7 +23,8 @@ def plain(channels=3, num_classes=10, width=1.0):
     return nn.Sequential(first, second, third, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(b, num_classes))
 """
 
-pytestmark = pytest.mark.timeout(300)  # torch exports networks, which takes seconds, or minutes on a busy host
+# torch exports networks, which takes seconds, or minutes on a busy host.
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture
@@ -33,7 +34,11 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "stripes").mkdir()
     part = stripes(200, 1)
     write_folder(tmp_path / "stripes", "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
-    return {"PYTHONPATH": str(Path(__file__).parents[4]), "DRLCTL_CACHE": str(tmp_path / "cache"), "PYTHONWARNINGS": "default"}
+    return {
+        "PYTHONPATH": str(Path(__file__).parents[4]),
+        "DRLCTL_CACHE": str(tmp_path / "cache"),
+        "PYTHONWARNINGS": "default",
+    }
 
 
 @pytest.mark.long
@@ -43,15 +48,24 @@ def test_own_network_gets_exits_and_is_compressed(
     """A user's network can be built with exits, and later gets another variant by its name."""
     monkeypatch.setattr("drlctl.runtime.models.building.memory_use.NUM_LOADS", 1)
     own = ("own_networks:plain", "--data", "stripes", "--name", "mine")
-    done = run_here("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path)
+    done = run_here(
+        "models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path
+    )
     assert done.returncode == 0, done.stderr
     assert "training" in done.stderr
     assert "with the first confident exit: accuracy" in done.stdout
-    done = run_here("models", "compress", "mine", "--variant", "pruned", "--json", env=elsewhere, cwd=tmp_path)
+    done = run_here(
+        "models", "compress", "mine", "--variant", "pruned", "--json", env=elsewhere, cwd=tmp_path
+    )
     assert done.returncode == 0, done.stderr
     before, after = (json.loads(done.stdout)[key] for key in ("before", "after"))
     figures = before["variants"]["fp32"]
-    assert len(figures["accuracy"]) == len(before["exit_ends"]) == len(figures["confidence"]["shares"]) == 2
+    assert (
+        len(figures["accuracy"])
+        == len(before["exit_ends"])
+        == len(figures["confidence"]["shares"])
+        == 2
+    )
     assert sum(figures["confidence"]["shares"]) == pytest.approx(1)
     assert after["variants"]["fp32"]["accuracy"] == figures["accuracy"]
     assert after["variants"]["pruned"]["flops"] <= figures["flops"] / 2
@@ -65,22 +79,42 @@ def test_own_network_gets_exits_and_is_compressed(
 def test_edited_code_does_not_slip_into_a_compressed_model(
     elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The edit is in a library that the network imports.  The model stays as it was."""
+    """The edit is in a library that the network imports. The model stays as it was."""
     own = ("own_networks:plain", "--data", "stripes", "--name", "mine", "--epochs", "1")
-    built = json.loads(run_here("models", "build", *own, "--json", env=elsewhere, cwd=tmp_path).stdout)
+    built = json.loads(
+        run_here("models", "build", *own, "--json", env=elsewhere, cwd=tmp_path).stdout
+    )
     monkeypatch.setattr("torch.nn.ReLU.forward", lambda self, values: values.tanh())
     done = run_here("models", "compress", "mine", "--variant", "fp16", env=elsewhere, cwd=tmp_path)
     assert "gives other outputs than when it was built" in done.stderr
-    assert json.loads(run_here("models", "show", "mine", "--json", env=elsewhere, cwd=tmp_path).stdout)["directory"] == built["directory"]
+    assert (
+        json.loads(
+            run_here("models", "show", "mine", "--json", env=elsewhere, cwd=tmp_path).stdout
+        )["directory"]
+        == built["directory"]
+    )
 
 
 @pytest.mark.slow
-def test_trained_network_is_added_by_one_command(elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere) -> None:
+def test_trained_network_is_added_by_one_command(
+    elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere
+) -> None:
     """The network is built without training, and is a model like any other."""
-    done = run_here("models", "add", "own_networks:plain", "--input", "1x3x12x12", "--json", env=elsewhere, cwd=tmp_path)
+    done = run_here(
+        "models",
+        "add",
+        "own_networks:plain",
+        "--input",
+        "1x3x12x12",
+        "--json",
+        env=elsewhere,
+        cwd=tmp_path,
+    )
     assert done.returncode == 0, done.stderr
     assert list(json.loads(done.stdout)["variants"]) == ["fp32"]
-    assert "training  none" in run_here("models", "show", "plain", env=elsewhere, cwd=tmp_path).stdout
+    assert (
+        "training  none" in run_here("models", "show", "plain", env=elsewhere, cwd=tmp_path).stdout
+    )
 
 
 @pytest.mark.slow
@@ -92,14 +126,23 @@ def test_trained_network_is_added_by_one_command(elsewhere: dict[str, str], tmp_
         (("build", "own_networks:plain"), 78, "give --data"),
         (("build", "own_networks:plain", "--data", "nowhere"), 65, "no data set 'nowhere'"),
         (("build", "nothing", "--data", "stripes"), 78, "unknown architecture 'nothing'"),
-        (("build", "resnet", "--data", "stripes", "--variants", "fp8"), 78, "unknown variant 'fp8'"),
+        (
+            ("build", "resnet", "--data", "stripes", "--variants", "fp8"),
+            78,
+            "unknown variant 'fp8'",
+        ),
         (("build", "resnet", "--data", "stripes", "--name", "../x"), 78, "a model's name"),
         (("build", "resnet", "--exits", "1", "--data", "stripes"), 65, "already has early exits"),
         (("compress", "resnet", "--variant", "pruned"), 78, "is not trained"),
     ],
 )
 def test_what_cannot_be_built_is_explained(
-    arguments: tuple[str, ...], code: int, message: str, elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere
+    arguments: tuple[str, ...],
+    code: int,
+    message: str,
+    elsewhere: dict[str, str],
+    tmp_path: Path,
+    run_here: RunHere,
 ) -> None:
     """An error gives one message with the reason, and nothing on stdout."""
     done = run_here("models", *arguments, env=elsewhere, cwd=tmp_path)

@@ -66,35 +66,59 @@ def test_list_names_the_zoo(tmp_path: Path, run_here: RunHere) -> None:
     assert [line.split()[0] for line in lines] == ["model", *MODELS]
 
 
-def test_a_damaged_specification_hides_no_other(tmp_path: Path, run_here: RunHere, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_damaged_specification_hides_no_other(
+    tmp_path: Path, run_here: RunHere, caplog: pytest.LogCaptureFixture
+) -> None:
     """A damaged specification is skipped with a warning, and all others are listed."""
     (tmp_path / "models").mkdir()
     (tmp_path / "models" / "torn.model.json").write_text("{")
     done = run_here(
-        "models", "list", "--json", cwd=tmp_path, env={"DRLCTL_MODELS": str(tmp_path / "models"), "DRLCTL_CACHE": str(tmp_path)}
+        "models",
+        "list",
+        "--json",
+        cwd=tmp_path,
+        env={"DRLCTL_MODELS": str(tmp_path / "models"), "DRLCTL_CACHE": str(tmp_path)},
     )
     assert [entry["spec"]["name"] for entry in json.loads(done.stdout)] == list(MODELS)
     assert "torn is left out" in caplog.text
 
 
-def test_a_registered_model_is_split_as_it_is_built(own: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A registered model is split with its pixel scaling and its exits, also if another model is one of its variants."""
+def test_a_registered_model_is_split_as_it_is_built(
+    own: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A registered model is split with its pixel scaling and its exits, also if another model is
+    one of its variants.
+    """
     monkeypatch.chdir(own)
     monkeypatch.setenv("DRLCTL_CACHE", str(own))
     bytes_in = TensorSpec(shape=(1, 3, 16, 16), dtype="uint8")
-    spec = ModelSpec(name="mine", factory="own_networks:Plain", arguments={}, input=bytes_in, variants=("fp32",))
+    spec = ModelSpec(
+        name="mine", factory="own_networks:Plain", arguments={}, input=bytes_in, variants=("fp32",)
+    )
     others = {"small": OtherModel("small.onnx", VariantInput((), None, bytes_in), spec.reading, ())}
-    register(msgspec.structs.replace(spec, scale_pixels=True, num_exits=1, max_stages=2, dataset="digits", other_models=others))
+    register(
+        msgspec.structs.replace(
+            spec,
+            scale_pixels=True,
+            num_exits=1,
+            max_stages=2,
+            dataset="digits",
+            other_models=others,
+        )
+    )
     try:
         split = split_network("mine", "", "float32")
     finally:
         sys.path.remove(str(own))
         sys.modules.pop("own_networks", None)
+
     assert split.exit_ends == (1, 2)
     assert split.cuts[0].num_bytes == 3 * 16 * 16
 
 
-def test_show_tells_what_was_measured(digits_model: Path, tmp_path: Path, run_here: RunHere) -> None:
+def test_show_tells_what_was_measured(
+    digits_model: Path, tmp_path: Path, run_here: RunHere
+) -> None:
     """`show` prints a built model's cuts, times and accuracies for each variant."""
     shown = run_here("models", "show", "digits-cnn", cwd=tmp_path)
     assert shown.returncode == 0, shown.stderr
@@ -106,8 +130,12 @@ def test_show_tells_what_was_measured(digits_model: Path, tmp_path: Path, run_he
 
 
 def test_own_network_is_split(own: Path, run_here: RunHere) -> None:
-    """A network from a module in the current folder can be split at its exit, without changing the file."""
-    done = run_here("models", "split", "own_networks:Own", "--input", "1x3x16x16", "--json", cwd=own)
+    """A network from a module in the current folder can be split at its exit, without changing the
+    file.
+    """
+    done = run_here(
+        "models", "split", "own_networks:Own", "--input", "1x3x16x16", "--json", cwd=own
+    )
     assert done.returncode == 0, done.stderr
     split = json.loads(done.stdout)
     chosen = [cut for cut in split["cuts"] if cut["stages"] is not None]
@@ -119,7 +147,9 @@ def test_own_network_is_split(own: Path, run_here: RunHere) -> None:
 
 
 def test_own_network_as_a_table(own: Path, run_here: RunHere) -> None:
-    """The table has a row for each cut, with its bytes and tensors, and with `--all` for each possible one."""
+    """The table has a row for each cut, with its bytes and tensors, and with `--all` for each
+    possible one.
+    """
     done = run_here("models", "split", "own_networks:Own", "--input", "1x3x16x16", "--all", cwd=own)
     assert done.returncode == 0, done.stderr
     assert "own_networks:Own: input float32[1,3,16,16], 880 parameters" in done.stdout
@@ -135,13 +165,24 @@ def test_own_network_as_a_table(own: Path, run_here: RunHere) -> None:
         (("own_networks:Own", "--input", "1y3"), "whole numbers joined by x"),
         (("own_networks:Own", "--input", "1x3,1x4"), "must be like mask=1x16:int64"),
         (("own_networks:Own", "--input", "1x3x16x16", "--dtype", "complex64"), "cannot be sent"),
-        (("own_networks:Own", "--input", "1x5x16x16"), r"Own fails on an input of float32[1, 5, 16, 16]"),
-        (("own_networks:Own", "--input", "1x3x16x16", "--max-stages", "1"), "at most 1 are allowed; increase max_stages"),
-        (("own_networks:unlucky", "--input", "1x3"), "own_networks:unlucky raised RuntimeError: no weights here"),
+        (
+            ("own_networks:Own", "--input", "1x5x16x16"),
+            r"Own fails on an input of float32[1, 5, 16, 16]",
+        ),
+        (
+            ("own_networks:Own", "--input", "1x3x16x16", "--max-stages", "1"),
+            "at most 1 are allowed; increase max_stages",
+        ),
+        (
+            ("own_networks:unlucky", "--input", "1x3"),
+            "own_networks:unlucky raised RuntimeError: no weights here",
+        ),
         (("not_there:Own", "--input", "1x3"), "cannot import 'not_there'"),
     ],
 )
-def test_what_cannot_be_split_is_explained(arguments: tuple[str, ...], message: str, own: Path, run_here: RunHere) -> None:
+def test_what_cannot_be_split_is_explained(
+    arguments: tuple[str, ...], message: str, own: Path, run_here: RunHere
+) -> None:
     """A network that cannot be split gives exit code 65 and one message with the reason."""
     done = run_here("models", "split", *arguments, cwd=own)
     assert (done.returncode, done.stdout) == (65, "")

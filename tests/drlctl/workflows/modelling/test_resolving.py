@@ -44,17 +44,24 @@ def prepare() -> Path:
     return ensure_model(resolve_model("net.onnx"))
 
 
-def test_a_file_is_prepared_once_and_again_when_any_part_changes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_file_is_prepared_once_and_again_when_any_part_changes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     write(tmp_path, IMAGES, order=EYE)
     folders = [prepare()]
     assert prepare() == folders[0]
-    assert capsys.readouterr().err.count("0.485,0.456,0.406") == 2, "the assumed mean is stated every time"
+    assert capsys.readouterr().err.count("0.485,0.456,0.406") == 2, (
+        "the assumed mean is stated every time"
+    )
     assert list(load_manifest(folders[0]).variants) == ["fp32"]
     for order in (EYE, EYE[::-1]):
         Path("weights").unlink(missing_ok=True)
         model = onnx.load(write(tmp_path, IMAGES, order=order))
-        onnx.save(model, "net.onnx", save_as_external_data=True, location="weights", size_threshold=0)
+        onnx.save(
+            model, "net.onnx", save_as_external_data=True, location="weights", size_threshold=0
+        )
         folders.append(prepare())
+
     assert len(set(folders)) == 3
     Path("config.json").write_text('{"id2label": {"0": "a", "1": "b", "2": "c"}}')
     assert load_manifest(prepare()).classes == ("a", "b", "c")
@@ -63,13 +70,17 @@ def test_a_file_is_prepared_once_and_again_when_any_part_changes(tmp_path: Path,
 def test_weights_in_a_subfolder_are_never_stale(tmp_path: Path) -> None:
     Path("sub").mkdir()
     model = onnx.load(write(tmp_path, NUMBERS, order=EYE))
-    onnx.save(model, "net.onnx", save_as_external_data=True, location="sub/weights", size_threshold=0)
+    onnx.save(
+        model, "net.onnx", save_as_external_data=True, location="sub/weights", size_threshold=0
+    )
     before = prepare()
     Path("sub/weights").write_bytes(EYE[::-1].tobytes())
     assert prepare() != before
 
 
-def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, run_here: RunHere) -> None:
+def test_the_options_of_an_added_file_are_used_and_never_lost(
+    tmp_path: Path, run_here: RunHere
+) -> None:
     write(tmp_path, IMAGES, order=EYE)
     run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
     assert load_manifest(prepare()).images.colours == "bgr"
@@ -78,7 +89,9 @@ def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, ru
 
 
 @pytest.mark.parametrize("is_from_0_3", [False, True])
-def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_here: RunHere, is_from_0_3: bool) -> None:
+def test_adding_a_model_again_changes_only_what_is_named(
+    tmp_path: Path, run_here: RunHere, is_from_0_3: bool
+) -> None:
     file = write(tmp_path, IMAGES, order=EYE)
     images = Path(paint(tmp_path, a="red", b="green", c="blue"))
 
@@ -95,7 +108,12 @@ def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_her
     assert (manifest.dataset, manifest.is_unlabelled) == (str(images), False)
     manifest = add("--unlabelled", images)
     preprocessing = manifest.images
-    assert (preprocessing.colours, preprocessing.mean, preprocessing.std, preprocessing.fit) == ("bgr", (0.5,), (0.5,), "stretch")
+    assert (preprocessing.colours, preprocessing.mean, preprocessing.std, preprocessing.fit) == (
+        "bgr",
+        (0.5,),
+        (0.5,),
+        "stretch",
+    )
     assert (manifest.classes, manifest.is_unlabelled) == (("a", "b", "c"), True)
     assert add("--rgb").images.colours == "rgb"
 
@@ -105,12 +123,17 @@ def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_her
 
 def test_two_files_of_one_name_never_replace_each_other(tmp_path: Path) -> None:
     Path("other").mkdir()
-    files = [str(write(tmp_path, NUMBERS, order=EYE)), str(write(Path("other"), NUMBERS, order=-EYE))]
+    files = [
+        str(write(tmp_path, NUMBERS, order=EYE)),
+        str(write(Path("other"), NUMBERS, order=-EYE)),
+    ]
     names = resolve_models(files)
     write(Path("other"), NUMBERS, order=2 * EYE)
     assert drlctl.add_model(files[1]) == names[1]
     assert resolve_models(files) == names
-    assert [load_manifest(ensure_model(name)).source_hash for name in names] == [hash_source(Path(file)) for file in files]
+    assert [load_manifest(ensure_model(name)).source_hash for name in names] == [
+        hash_source(Path(file)) for file in files
+    ]
 
 
 def test_a_copy_that_is_retrained_does_not_replace_the_original(tmp_path: Path) -> None:
@@ -128,8 +151,13 @@ def test_an_empty_option_forgets_the_remembered_one(tmp_path: Path, run_here: Ru
     assert "keeps its earlier --variants;" in done.stderr
 
 
-@pytest.mark.parametrize("command", ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"])
-def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path: Path, run_here: RunHere) -> None:
+@pytest.mark.parametrize(
+    "command",
+    ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"],
+)
+def test_each_command_refuses_tflite_with_the_way_forward(
+    command: str, tmp_path: Path, run_here: RunHere
+) -> None:
     Path("net.tflite").write_bytes(b"\x1c\0\0\0TFL3")
     assert "tf2onnx" in run_here(*command.split(), "net.tflite", cwd=tmp_path).stderr
 
@@ -137,11 +165,15 @@ def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path
 @pytest.mark.parametrize("has_images", [True, False])
 def test_a_run_says_when_its_accuracy_is_only_agreement(has_images: bool, tmp_path: Path) -> None:
     images = paint(tmp_path, blue="blue", red="red") if has_images else ""
-    name = drlctl.add_model(write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"])
+    name = drlctl.add_model(
+        write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"]
+    )
     for model in (name, "digits-cnn"):
         scenario = load_scenario("calm").replace_model(model)
         info = create_run(tmp_path, scenario, seeds=[1, 2, 3]).load_info()
-        caveats = list_caveats(summarise(info, scenario, tabulate_arms(three_seeds("greedy", NOISE))))
+        caveats = list_caveats(
+            summarise(info, scenario, tabulate_arms(three_seeds("greedy", NOISE)))
+        )
         assert any("agreement" in line for line in caveats) == (has_images and model == name)
 
 
@@ -155,29 +187,46 @@ def test_a_decoder_is_refused(tmp_path: Path) -> None:
 @pytest.mark.live
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 @pytest.mark.parametrize(
-    ("graph", "host", "field"), [(IMAGES, "127.0.0.1", "prediction_type"), (NUMBERS, "0.0.0.0", "outputs")], ids=["jpeg", "json"]
+    ("graph", "host", "field"),
+    [(IMAGES, "127.0.0.1", "prediction_type"), (NUMBERS, "0.0.0.0", "outputs")],
+    ids=["jpeg", "json"],
 )
 def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
-    with up(tmp_path, "--model", write(tmp_path, graph, order=EYE), "--http", f"{host}:0") as running:
-        assert json.loads(subprocess.check_output(f"{running.ready['curl']} --noproxy '*'", shell=True))[field]
+    with up(
+        tmp_path, "--model", write(tmp_path, graph, order=EYE), "--http", f"{host}:0"
+    ) as running:
+        assert json.loads(
+            subprocess.check_output(f"{running.ready['curl']} --noproxy '*'", shell=True)
+        )[field]
 
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    env = gymnasium.make("drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE))
+def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    env = gymnasium.make(
+        "drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE)
+    )
     assert "accuracy is not measured" in capsys.readouterr().err
     env.reset(seed=0)
-    assert {record.correct for record in drlctl.simulate("calm", "greedy", profile="profiles/net.json") if record.status == "ok"} == {True}
+    assert {
+        record.correct
+        for record in drlctl.simulate("calm", "greedy", profile="profiles/net.json")
+        if record.status == "ok"
+    } == {True}
 
 
 @pytest.mark.long
 @pytest.mark.live
-def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path, run_here: RunHere) -> None:
+def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(
+    tmp_path: Path, run_here: RunHere
+) -> None:
     file = write(tmp_path, IMAGES, order=EYE)
     folder = paint(tmp_path, blue="blue", red="red")
     with pytest.raises(InvalidConfig, match="did you mean 'unlabelled'"):
         drlctl.add_model(file, unlabeled=Path(folder))
+
     assert drlctl.add_model(file, classes=["red", "green", "blue"]) == "net"
     with use_home(tmp_path), drlctl.up(file, settings=["workload.deadline_s=20s"]) as client:
         predictions = client.infer_batch(folder)
@@ -187,7 +236,10 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path,
         released = run_here("release", "second.onnx", "--slo", "25s", "--no-canary", cwd=tmp_path)
         assert "workload.deadline_s: 20.0 -> 25.0" in released.stderr
         assert client.describe("second").model == "second"
+
     assert [prediction.prediction for prediction in predictions] == ["blue"] * 4 + ["red"] * 4
-    assert [json.loads(line).get("prediction_type") for line in lines] == [None] + ["blue"] * 4 + ["red"] * 4
+    assert [json.loads(line).get("prediction_type") for line in lines] == [None] + ["blue"] * 4 + [
+        "red"
+    ] * 4
     assert repr(predictions[0]).startswith("<InferenceResponse blue 9")
     assert not (tmp_path / "site/up/site").exists()

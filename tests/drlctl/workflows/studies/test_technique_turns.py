@@ -14,7 +14,10 @@ from drlctl.workflows.studies.techniques import NUM_BLOCKS, alternate_trials, sp
 
 
 def make_technique(name: str) -> Technique:
-    trial = TechniqueTrial(scenario=load_scenario("calm"), decision=Decision(model="digits-cnn", variant="fp32", cuts=(7, 7), exit=2))
+    trial = TechniqueTrial(
+        scenario=load_scenario("calm"),
+        decision=Decision(model="digits-cnn", variant="fp32", cuts=(7, 7), exit=2),
+    )
     return Technique(name=name, what="", off=trial, on=trial)
 
 
@@ -34,7 +37,9 @@ def test_blocks_have_the_evaluations_requests() -> None:
     total = scenario.evaluation.num_requests * len(scenario.evaluation.seeds)
     assert len(set(blocks.seeds)) == NUM_BLOCKS
     assert total <= NUM_BLOCKS * blocks.num_requests < total + NUM_BLOCKS
-    tiny = msgspec.structs.replace(scenario, evaluation=EvaluationConfig(seeds=(1,), num_requests=3))
+    tiny = msgspec.structs.replace(
+        scenario, evaluation=EvaluationConfig(seeds=(1,), num_requests=3)
+    )
     assert split_into_blocks(tiny).evaluation.num_requests >= 20
 
 

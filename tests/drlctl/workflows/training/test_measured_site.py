@@ -1,4 +1,6 @@
-"""Tests of the choice of a site's devices and load, from the requests that its controller has recorded."""
+"""Tests of the choice of a site's devices and load, from the requests that its controller has
+recorded.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,11 @@ from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import edit_members
 from drlctl.workflows.profiles.recorded_scenario import Timeline
-from drlctl.workflows.training.measured_site import _choose_devices, fit_site_scenario, read_timelines
+from drlctl.workflows.training.measured_site import (
+    _choose_devices,
+    fit_site_scenario,
+    read_timelines,
+)
 from drlctl.workflows.training.site_offer import may_offer
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import until
@@ -29,40 +35,79 @@ from tests.drlctl.workflows.profiles.test_recorded_scenario import requests_at
 
 
 @pytest.mark.long
-def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(digits_model: Path, tmp_path: Path) -> None:
+def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(
+    digits_model: Path, tmp_path: Path
+) -> None:
     prepare_site(tmp_path)
-    publish(tmp_path, [digits_model], settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'])
+    publish(
+        tmp_path,
+        [digits_model],
+        settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'],
+    )
     with pytest.raises(InvalidInput, match="no device can be measured"):
         fit_site_scenario(tmp_path)
     with pytest.raises(InvalidInput, match="digits-cnn"):
         fit_site_scenario(tmp_path, "digits")
 
     manifest = load_manifest(digits_model)
-    with closing(Recorder(get_measured_dir(tmp_path))) as recorder, edit_members(tmp_path) as members:
-        for name, gap_s, busy_s in (("busy", 0.1, 0.05), ("quiet", 5.0, 2.0), ("removed", 0.1, 0.0)):
+    with (
+        closing(Recorder(get_measured_dir(tmp_path))) as recorder,
+        edit_members(tmp_path) as members,
+    ):
+        for name, gap_s, busy_s in (
+            ("busy", 0.1, 0.05),
+            ("quiet", 5.0, 2.0),
+            ("removed", 0.1, 0.0),
+        ):
             if name != "removed":
                 members.add(name, OwnKey(generate_seed()).public, "device")
             requests = requests_at(np.arange(120) * gap_s)
             seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
             ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0))
-            recorder.add([replace(request, device=name, observation=seen, ended=ended) for request in requests])
+            recorder.add(
+                [
+                    replace(request, device=name, observation=seen, ended=ended)
+                    for request in requests
+                ]
+            )
         until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 360)
     found = fit_site_scenario(tmp_path, settings=["workload.deadline_s=0.9"])
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
-    assert (scenario.objective.error, scenario.techniques.early_exit, scenario.workload.deadline_s) == (7, True, 0.9)
-    assert "other models and devices use 10% of an edge" in " ".join(found.notices), "0.4 of 4 cores"
+    assert (
+        scenario.objective.error,
+        scenario.techniques.early_exit,
+        scenario.workload.deadline_s,
+    ) == (7, True, 0.9)
+    assert "other models and devices use 10% of an edge" in " ".join(found.notices), (
+        "0.4 of 4 cores"
+    )
     assert compute_mean_rate_per_s(scenario.background) > 0
     assert any(notice.startswith("left out: device quiet") for notice in found.notices)
 
     released = found.policy.bundle
     action_set = released.manifest.cost_model
-    first_exits = action_set.restrict([decision for decision in action_set.decisions if decision.exit == 0])
-    inaccurate = replace(released.manifest, cost_model=first_exits, action_set_digest=hash_decisions(first_exits.decisions))
+    first_exits = action_set.restrict(
+        [decision for decision in action_set.decisions if decision.exit == 0]
+    )
+    inaccurate = replace(
+        released.manifest,
+        cost_model=first_exits,
+        action_set_digest=hash_decisions(first_exits.decisions),
+    )
     worse = replace(released, manifest=inaccurate)
-    for in_use, trained, is_offered in ((worse, released, True), (released, released, False), (released, worse, False)):
+    for in_use, trained, is_offered in (
+        (worse, released, True),
+        (released, released, False),
+        (released, worse, False),
+    ):
         save_bundle(trained, tmp_path / "trained")
-        assert may_offer(found._replace(policy=found.policy._replace(bundle=in_use)), tmp_path / "trained") == is_offered
+        assert (
+            may_offer(
+                found._replace(policy=found.policy._replace(bundle=in_use)), tmp_path / "trained"
+            )
+            == is_offered
+        )
 
 
 @pytest.mark.slow
@@ -75,7 +120,9 @@ def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse
         ("evaluate --site --set workload.max_similarity=1", 2, "changes only"),
     ],
 )
-def test_wrong_options_are_named(tmp_path: Path, run_here: RunHere, line: str, code: int, text: str) -> None:
+def test_wrong_options_are_named(
+    tmp_path: Path, run_here: RunHere, line: str, code: int, text: str
+) -> None:
     done = run_here(*line.split(), cwd=tmp_path)
     assert (done.returncode, text in done.stderr) == (code, True), done.stderr
 

@@ -32,36 +32,57 @@ JOB = TrainingJob(
     step_s=0.011, up_bytes=40_000, down_bytes=40_000, aggregation_s=0.05, num_clients=8, learning_rate=0.1, tau=5, taus=(5,),
     convergence=MODEL,
 )  # fmt: skip
-SHORT = msgspec.structs.replace(JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,))
+SHORT = msgspec.structs.replace(
+    JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,)
+)
 LONG = msgspec.structs.replace(JOB, step_s=0.003, up_bytes=400_000, tau=37, taus=(37,))
 
 
 def varying() -> Scenario:
     """An uplink whose rate varies so much that an update may take seconds."""
     scenario = busy_scenario()
-    wild = CellularRate(median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.05)
+    wild = CellularRate(
+        median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.05
+    )
     uplink = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)
-    return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
+    return msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink)
+    )
 
 
 def constant() -> Scenario:
     """A scenario with constant links and no background load."""
     scenario = busy_scenario()
-    uplink = LinkConfig(rate=ConstantRate(bytes_per_s=1_000_000), down_rate=ConstantRate(bytes_per_s=2_000_000), delay_s=0.01)
+    uplink = LinkConfig(
+        rate=ConstantRate(bytes_per_s=1_000_000),
+        down_rate=ConstantRate(bytes_per_s=2_000_000),
+        delay_s=0.01,
+    )
     topology = msgspec.structs.replace(scenario.topology, uplink=uplink)
     return msgspec.structs.replace(scenario, topology=topology, background=BackgroundConfig())
 
 
-def make_sim(scenario: Scenario, profile: Profile, job: TrainingJob | None, num_envs: int = 2) -> VectorSim:
-    return VectorSim(*with_job(scenario, profile, job), num_envs, decisions=list_valid_decisions(profile), pool_size=num_envs)
+def make_sim(
+    scenario: Scenario, profile: Profile, job: TrainingJob | None, num_envs: int = 2
+) -> VectorSim:
+    return VectorSim(
+        *with_job(scenario, profile, job),
+        num_envs,
+        decisions=list_valid_decisions(profile),
+        pool_size=num_envs,
+    )
 
 
 def actions_for(sim: VectorSim) -> np.ndarray:
     """Random decisions."""
-    return np.random.default_rng(0).integers(len(sim.decisions), size=(sim.num_requests, sim.num_envs))
+    return np.random.default_rng(0).integers(
+        len(sim.decisions), size=(sim.num_requests, sim.num_envs)
+    )
 
 
-def run_episode(sim: VectorSim, actions: np.ndarray, tau: int | None = None) -> tuple[float, np.ndarray, float]:
+def run_episode(
+    sim: VectorSim, actions: np.ndarray, tau: int | None = None
+) -> tuple[float, np.ndarray, float]:
     """Mean latency, rounds before the last request, and decrease of the loss in the first episode."""
     sim.reset(SEEDS, TauSpec(tau=tau) if tau is not None else None)
     latencies, drop, rounds = [], 0.0, np.zeros(2)
@@ -83,8 +104,12 @@ def test_training_delays_requests_and_requests_delay_training() -> None:
     latency_s, rounds, drop = run_episode(beside, actions)
     assert latency_s > latency_alone_s
     assert no_drop == 0.0 < drop
-    quiet = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=1e-3))
-    _, undisturbed, _ = run_episode(make_sim(quiet, profile, JOB), actions)  # every request expires before it uses any resource
+    quiet = msgspec.structs.replace(
+        scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=1e-3)
+    )
+
+    # Every request expires before it uses any resource.
+    _, undisturbed, _ = run_episode(make_sim(quiet, profile, JOB), actions)
     assert (undisturbed > rounds).all()
 
 
@@ -98,6 +123,7 @@ def test_tau_takes_effect_with_the_next_round() -> None:
     actions = actions_for(sim)
     while (sim.job.num_rounds == 0).any():
         sim.step(actions[0])
+
     assert (sim.job.tau_now == 30).all()
     _, few, _ = run_episode(sim, actions, tau=30)
     _, many, _ = run_episode(sim, actions, tau=1)
@@ -119,22 +145,43 @@ def test_looking_ahead_changes_nothing() -> None:
 
 
 def test_a_round_waits_for_the_slowest_uplink() -> None:
-    """Clients have uplinks of their own, so more of them make fewer rounds, but only if the rates vary."""
+    """Clients have uplinks of their own, so more of them make fewer rounds, but only if the rates
+    vary.
+    """
     for scenario, is_slower in ((varying(), True), (constant(), False)):
-        sims = [make_sim(scenario, make_profile(scenario), msgspec.structs.replace(JOB, num_clients=num)) for num in (1, 8)]
+        sims = [
+            make_sim(
+                scenario, make_profile(scenario), msgspec.structs.replace(JOB, num_clients=num)
+            )
+            for num in (1, 8)
+        ]
         alone, together = (run_episode(sim, actions_for(sim))[1].sum() for sim in sims)
         assert together < alone if is_slower else together == alone
 
 
 def test_a_profile_has_the_times_of_the_recorded_rounds() -> None:
-    """The profile gets times per step, client and round from the held-out runs, and the convergence model's error on each run."""
+    """The profile gets times per step, client and round from the held-out runs, and the convergence
+    model's error on each run.
+    """
     run = modelled_run([8] * 4)
     timed = {"compute_s": 0.8, "transfer_s": 0.3, "up_bytes": (800, 0), "down_bytes": (1600, 0)}
-    live = msgspec.structs.replace(run, rounds=tuple(msgspec.structs.replace(one, at_s=1.12 * one.round, **timed) for one in run.rounds))
-    profiled = profile_job(FitJob(), [modelled_run([2] * 10 + [4] * 4)], [live], lambda up, down: (up + down) / 1000)
-    assert (profiled.step_s, profiled.up_bytes, profiled.down_bytes) == pytest.approx((0.1, 100, 200))
+    live = msgspec.structs.replace(
+        run,
+        rounds=tuple(
+            msgspec.structs.replace(one, at_s=1.12 * one.round, **timed) for one in run.rounds
+        ),
+    )
+    profiled = profile_job(
+        FitJob(), [modelled_run([2] * 10 + [4] * 4)], [live], lambda up, down: (up + down) / 1000
+    )
+    assert (profiled.step_s, profiled.up_bytes, profiled.down_bytes) == pytest.approx(
+        (0.1, 100, 200)
+    )
     assert profiled.aggregation_s == pytest.approx(0.02 + 0.3)
-    assert [(error.tau, error.held_out, error.num_rounds) for error in profiled.errors] == [(None, False, 14), (8, True, 4)]
+    assert [(error.tau, error.held_out, error.num_rounds) for error in profiled.errors] == [
+        (None, False, 14),
+        (8, True, 4),
+    ]
     assert profiled.errors[0].mean_relative < 0.05
     for held_out in ([], [run]):  # no rounds, and rounds without times
         with pytest.raises(InvalidInput):
@@ -149,8 +196,14 @@ def test_a_profile_of_another_job_is_refused() -> None:
     assert build_training_job(scenario.replace_fit(longer), profile) is not None
     other = scenario.replace_fit(msgspec.structs.replace(scenario.fit, seed=1))
     assert profile.job is not None
-    old = msgspec.structs.replace(profile, job=msgspec.structs.replace(profile.job, loss_model=None))
-    for wrong, known in ((other, profile), (scenario, msgspec.structs.replace(profile, job=None)), (scenario, old)):
+    old = msgspec.structs.replace(
+        profile, job=msgspec.structs.replace(profile.job, loss_model=None)
+    )
+    for wrong, known in (
+        (other, profile),
+        (scenario, msgspec.structs.replace(profile, job=None)),
+        (scenario, old),
+    ):
         with pytest.raises(InvalidProfile, match="drlctl profile congested"):
             build_training_job(wrong, known)
 
@@ -168,5 +221,6 @@ def test_adaptive_tau_pays_for_its_measurements() -> None:
         sim.job.decide(np.full(2, 77), np.full(2, True), sim.at_s)
         sim.step(row)
         seen |= set(sim.job.tau_now.tolist())
+
     assert 77 not in seen
     assert len(seen) > 1

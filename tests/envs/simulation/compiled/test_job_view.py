@@ -35,28 +35,53 @@ SEEDS = (7, 8)
 
 def scenario(num_requests: int = 120) -> Scenario:
     """A scenario that rewards a decrease of the training loss."""
-    return with_free_results(msgspec.structs.replace(busy_scenario(num_requests), objective=Objective(loss_drop=3.0)))
+    return with_free_results(
+        msgspec.structs.replace(busy_scenario(num_requests), objective=Objective(loss_drop=3.0))
+    )
 
 
-def make_sim(kind: type[VectorSim] | type[EventSim], job: TrainingJob | None = BESIDE) -> VectorSim | EventSim:
+def make_sim(
+    kind: type[VectorSim] | type[EventSim], job: TrainingJob | None = BESIDE
+) -> VectorSim | EventSim:
     profile = without_overheads(make_profile(scenario()))
-    return kind(*with_job(scenario(), profile, job), len(SEEDS), decisions=list_valid_decisions(profile)[:40], expected_error=False)
+    return kind(
+        *with_job(scenario(), profile, job),
+        len(SEEDS),
+        decisions=list_valid_decisions(profile)[:40],
+        expected_error=False,
+    )
 
 
 SIMULATORS = pytest.mark.parametrize("kind", [VectorSim, EventSim])
 
 
 def test_the_view_changes_when_weights_arrive() -> None:
-    """The view changes when a round's weights arrive, and a tau is due until one is decided, and a second later again."""
+    """The view changes when a round's weights arrive, and a tau is due until one is decided, and a
+    second later again.
+    """
     observer, zero = JobObserver(1), np.zeros(1)
     observer.start(np.array([5]), np.array([2.0]))
     observer.note_decision(np.array([1.0]), np.array([True]))
-    observer.begin(np.array([0]), np.array([1.5]), np.array([20]), np.array([1.25]), np.array([0.4]))
+    observer.begin(
+        np.array([0]), np.array([1.5]), np.array([20]), np.array([1.25]), np.array([0.4])
+    )
     before = job_view(observer.observe(np.array([1.4]), np.array([20.0]), np.array([10.0])), 0)
-    assert (before.num_rounds, before.tau, before.num_steps, before.loss, before.since_s) == (0, 5, 5, 2.0, 1.4)
+    assert (before.num_rounds, before.tau, before.num_steps, before.loss, before.since_s) == (
+        0,
+        5,
+        5,
+        2.0,
+        1.4,
+    )
     assert (before.outstanding_bytes, before.tau_due) == (10.0, False)
     after = job_view(observer.observe(np.array([2.0]), np.array([16.5]), zero), 0)
-    assert (after.num_rounds, after.tau, after.num_steps, after.since_s, after.last_round_s) == (1, 20, 3, 0.5, 1.5)
+    assert (after.num_rounds, after.tau, after.num_steps, after.since_s, after.last_round_s) == (
+        1,
+        20,
+        3,
+        0.5,
+        1.5,
+    )
     assert (after.loss, after.loss_drop, after.tau_due) == (1.25, 0.75, True)
     assert (before.drift, after.drift) == (0.0, 0.4)
     observer.note_decision(np.array([2.0]), np.array([True]))
@@ -75,8 +100,11 @@ def test_decided_taus_apply_to_later_rounds(kind: type[VectorSim] | type[EventSi
         in_force |= set(raw.job[JOB_ROW["tau"]].astype(int).tolist())
         step = sim.step(rng.integers(len(sim.decisions), size=2), np.full(2, 2))
         drops += step.loss_drop
-        np.testing.assert_allclose(step.reward, 3.0 * step.loss_drop - np.bincount(step.ended.env, step.ended.cost, 2))
+        np.testing.assert_allclose(
+            step.reward, 3.0 * step.loss_drop - np.bincount(step.ended.env, step.ended.cost, 2)
+        )
         raw = step.raw
+
     assert in_force == {5, 20}
     assert (drops > 0).all()
     assert 0 < np.sum(due_in) < np.size(due_in)
@@ -96,7 +124,11 @@ def make_env() -> OffloadEnv:
     """The single environment with the same job."""
     profile = without_overheads(make_profile(scenario()))
     beside, known = with_job(scenario(), profile, BESIDE)
-    return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, list_valid_decisions(profile)[:40]), expected_error=False)
+    return OffloadEnv(
+        EventSystem(beside, known),
+        build_cost_model(known, beside, list_valid_decisions(profile)[:40]),
+        expected_error=False,
+    )
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
@@ -107,7 +139,9 @@ def test_the_environment_is_gymnasium_s() -> None:
     env.reset(seed=3)
     assert env.action_masks().shape == (40 + 3,)
     profile = without_overheads(make_profile(scenario()))
-    vector = OffloadVectorEnv(*with_job(scenario(), profile, BESIDE), 2, decisions=list_valid_decisions(profile)[:40])
+    vector = OffloadVectorEnv(
+        *with_job(scenario(), profile, BESIDE), 2, decisions=list_valid_decisions(profile)[:40]
+    )
     vector.reset(seed=3)
     vector.step(vector.action_space.sample())
     assert vector.action_masks().shape == (2, 40 + 3)
@@ -116,7 +150,11 @@ def test_the_environment_is_gymnasium_s() -> None:
 @pytest.mark.long
 def test_single_and_compiled_environments_agree() -> None:
     """The single and the compiled environment give the same outcomes, losses and rewards."""
-    sim, env, actions = make_sim(VectorSim), make_env(), np.random.default_rng(1).integers([40, 3], size=(120, 2))
+    sim, env, actions = (
+        make_sim(VectorSim),
+        make_env(),
+        np.random.default_rng(1).integers([40, 3], size=(120, 2)),
+    )
     sim.reset(SEEDS)
     env.reset(seed=SEEDS[0])
     vector = [sim.step(np.repeat(row[0], 2), np.repeat(row[1], 2)) for row in actions]
@@ -127,6 +165,7 @@ def test_single_and_compiled_environments_agree() -> None:
         outcomes += env.outcomes
         training += info["reward_terms"][TRAINING_TERM]
         assert (env.decision.tau is None) or env.decision.tau in BESIDE.taus
+
     assert done
     assert len(outcomes) == 120
     assert training == pytest.approx(3.0 * sum(step.loss_drop[0] for step in vector))

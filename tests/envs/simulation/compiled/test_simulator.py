@@ -52,13 +52,17 @@ def changed(**places: object) -> Scenario:
 
 def profiled_scenarios() -> dict[str, Scenario]:
     """Scenarios that together use every branch of the simulator."""
-    wild = CellularRate(median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.01)
+    wild = CellularRate(
+        median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.01
+    )
     varying = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)
     return {
         "congested": busy_scenario(),
         "every term priced": changed(objective=PRICED),
         "links vary both ways": changed(topology__wan=varying, topology__uplink=varying),
-        "real links": changed(topology__wan=LinkConfig(emulated=False), topology__uplink=LinkConfig(emulated=False)),
+        "real links": changed(
+            topology__wan=LinkConfig(emulated=False), topology__uplink=LinkConfig(emulated=False)
+        ),
         "few in flight": changed(topology__max_in_flight=3),
         "several cores": changed(
             topology__device=TierConfig(full_model_s=0.06, cores=2),
@@ -76,18 +80,29 @@ def profiled_scenarios() -> dict[str, Scenario]:
         "longer than the trace": changed(workload__rate_per_s=1.2, workload__burst_rate_per_s=2.0),
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
         "a radio that stays awake": changed(objective=PRICED, topology__radio_power=RADIOS["lte"]),
-        "a radio that often sleeps": changed(objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0),
-        "outages and loss": changed(topology__uplink=BREAKING, topology__wan=BREAKING, workload__rate_per_s=10.0),
-        "no hedging": changed(topology__uplink=BREAKING, topology__hedge=False, workload__rate_per_s=10.0),
+        "a radio that often sleeps": changed(
+            objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0
+        ),
+        "outages and loss": changed(
+            topology__uplink=BREAKING, topology__wan=BREAKING, workload__rate_per_s=10.0
+        ),
+        "no hedging": changed(
+            topology__uplink=BREAKING, topology__hedge=False, workload__rate_per_s=10.0
+        ),
         "a device that rests": changed(
-            topology__idle_after_s=1.0, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=0.4, workload__burst_rate_per_s=0.4
+            topology__idle_after_s=1.0,
+            topology__radio_power=RADIOS["wifi"],
+            workload__rate_per_s=0.4,
+            workload__burst_rate_per_s=0.4,
         ),
         "slow telemetry": changed(topology__telemetry_period_s=0.7),
     }
 
 
 class EpisodeResult(NamedTuple):
-    """Arrays of an episode: per request [R, N], observations [R, fields, N], and the decrease of a training job's loss [N]."""
+    """Arrays of an episode: per request [R, N], observations [R, fields, N], and the decrease of a
+    training job's loss [N].
+    """
 
     latency_s: np.ndarray
     cost: np.ndarray
@@ -99,12 +114,16 @@ class EpisodeResult(NamedTuple):
 
 
 def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
-    """Run the first episode of SEEDS with `actions` by request, and check that every request ends exactly once."""
+    """Run the first episode of SEEDS with `actions` by request, and check that every request ends
+    exactly once.
+    """
     raw = sim.reset(SEEDS)
     num, num_envs = actions.shape
     missing = np.full((num, num_envs), np.nan)
     observed, job = (np.zeros((num, len(fields), num_envs)) for fields in (RAW_FIELDS, JOB_ROWS))
-    episode = EpisodeResult(missing.copy(), missing.copy(), missing > 0, observed, job, np.zeros(num_envs))
+    episode = EpisodeResult(
+        missing.copy(), missing.copy(), missing > 0, observed, job, np.zeros(num_envs)
+    )
     for index in range(num):
         episode.observed[index] = raw.matrix
         if raw.job is not None:
@@ -118,11 +137,14 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
         episode.answered[ended.request, ended.env] = ended.answered
         assert step.done.all() == (index == len(actions) - 1)
         np.testing.assert_allclose(step.reward, -np.bincount(ended.env, ended.cost, NUM_ENVS))
+
     assert not np.isnan(episode.latency_s).any()
     return episode
 
 
-def random_actions(num_decisions: int, num_requests: int = 300, num_envs: int = NUM_ENVS) -> np.ndarray:
+def random_actions(
+    num_decisions: int, num_requests: int = 300, num_envs: int = NUM_ENVS
+) -> np.ndarray:
     """Random decisions, so that requests overtake each other at every queue."""
     return np.random.default_rng(0).integers(num_decisions, size=(num_requests, num_envs))
 
@@ -145,7 +167,9 @@ def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
 def test_every_request_of_every_episode_ends_once() -> None:
     """In every episode each request ends once, and the next one starts with empty queues."""
     scenario, profile = busy_scenario(), make_profile()
-    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=8)
+    sim = VectorSim(
+        scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=8
+    )
     sim.reset(SEEDS)
     num_ended = 0
     for row in random_actions(len(sim.decisions), 3 * sim.num_requests):
@@ -162,7 +186,9 @@ def test_every_request_of_every_episode_ends_once() -> None:
 def test_the_same_seeds_give_the_same_episodes() -> None:
     """The same seeds repeat all episodes, also later ones, and other seeds give others."""
     scenario, profile = busy_scenario(), make_profile()
-    sim = VectorSim(scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=4)
+    sim = VectorSim(
+        scenario, profile, NUM_ENVS, decisions=list_valid_decisions(profile), pool_size=4
+    )
     actions = random_actions(len(sim.decisions), 2 * sim.num_requests)
 
     def rewards(seeds: tuple[int, int]) -> np.ndarray:
@@ -175,11 +201,15 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
 
 
 def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
-    """The pending cost is the cost of the requests in flight if all undecided ones are dropped, plus the latency of those so far."""
+    """The pending cost is the cost of the requests in flight if all undecided ones are dropped,
+    plus the latency of those so far.
+    """
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())
     decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
-    sim, watched = (VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1) for _ in range(2))
+    sim, watched = (
+        VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1) for _ in range(2)
+    )
     sim.reset(SEEDS)
     watched.reset(SEEDS)
     ended: list[set[int]] = [set() for _ in SEEDS]
@@ -193,30 +223,48 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
         assert (step.raw.matrix == expected.raw.matrix).all()
         for env, request in zip(step.ended.env.tolist(), step.ended.request.tolist(), strict=True):
             ended[env].add(request)
+
         pending = watched.pending_cost
         if index % 20 == 19:
             for env, seed in enumerate(SEEDS):
                 outcomes = EventSystem(scenario, profile).replay(seed, decided[env])
-                left = [compute_cost(scenario.objective, o) for o in outcomes if o.request_id in decided[env].keys() - ended[env]]
-                undecided_s = np.delete(draw_requests(scenario.workload, seed, 1).arrival_s, list(decided[env]))
+                left = [
+                    compute_cost(scenario.objective, o)
+                    for o in outcomes
+                    if o.request_id in decided[env].keys() - ended[env]
+                ]
+                undecided_s = np.delete(
+                    draw_requests(scenario.workload, seed, 1).arrival_s, list(decided[env])
+                )
                 waited_s = (sim.at_s[env] - undecided_s).clip(0).sum()
                 longest_wait_s = max(longest_wait_s, waited_s)
-                assert pending[env] == pytest.approx(sum(left) + scenario.objective.latency_per_s * waited_s, abs=1e-9)
+                assert pending[env] == pytest.approx(
+                    sum(left) + scenario.objective.latency_per_s * waited_s, abs=1e-9
+                )
                 assert left
     assert longest_wait_s > 0.01
 
 
 def test_errors_may_be_expectations() -> None:
-    """With `expected_error` a prediction costs its exit's average error, otherwise 0 or 1 times the weight of errors."""
+    """With `expected_error` a prediction costs its exit's average error, otherwise 0 or 1 times the
+    weight of errors.
+    """
     scenario, profile = changed(topology__hedge=False), make_profile()
     decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
-    sims = [VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=flag, pool_size=1) for flag in (False, True)]
+    sims = [
+        VectorSim(
+            scenario, profile, NUM_ENVS, decisions=decisions, expected_error=flag, pool_size=1
+        )
+        for flag in (False, True)
+    ]
     realised, expected = (run_episode(sim, actions) for sim in sims)
     answered, error = realised.answered, scenario.objective.error
     difference = (realised.cost - expected.cost)[answered]
     average = error * np.array(sims[0].cost_model.expected_error)[actions][answered]
-    np.testing.assert_allclose(np.abs(difference + average) * np.abs(difference + average - error), 0.0, atol=1e-9)
+    np.testing.assert_allclose(
+        np.abs(difference + average) * np.abs(difference + average - error), 0.0, atol=1e-9
+    )
     assert (realised.cost[~answered] == expected.cost[~answered]).all()
 
 

@@ -35,7 +35,11 @@ class EpisodeResult(NamedTuple):
 
 
 def run_episode(
-    scenario: Scenario, profile: Profile, seed: int, chosen: Sequence[Decision], examples: Examples | None = None
+    scenario: Scenario,
+    profile: Profile,
+    seed: int,
+    chosen: Sequence[Decision],
+    examples: Examples | None = None,
 ) -> EpisodeResult:
     """Run an episode in which request k is decided as `chosen[k]`."""
     episode = EventEpisode(SimulationConstants(scenario, profile, "validation", examples), seed)
@@ -45,29 +49,46 @@ def run_episode(
         if ask.needs_decision:
             episode.decide(ask.observation.request_id, chosen[ask.observation.request_id])
     report = episode.job.rounds.report(0) if episode.job is not None else None
-    return EpisodeResult(observations, sorted(episode.take_ended(), key=lambda outcome: outcome.request_id), report)
+    return EpisodeResult(
+        observations, sorted(episode.take_ended(), key=lambda outcome: outcome.request_id), report
+    )
 
 
 def without_overheads(profile: Profile) -> Profile:
-    """The profile without runtime overheads, which the two simulators place at different points of a request."""
+    """The profile without runtime overheads, which the two simulators place at different points of
+    a request.
+    """
     return msgspec.structs.replace(profile, overheads=Overheads(), lookup_s=0.0, thumbnail_s=0.0)
 
 
 def with_free_results(scenario: Scenario) -> Scenario:
     """Links on which results do not wait for each other, as in the compiled simulator."""
     topology = scenario.topology
-    links = {name: msgspec.structs.replace(getattr(topology, name), down_rate=_AT_ONCE) for name in ("uplink", "wan")}
+    links = {
+        name: msgspec.structs.replace(getattr(topology, name), down_rate=_AT_ONCE)
+        for name in ("uplink", "wan")
+    }
     return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, **links))
 
 
-def steady(rate_per_s: float, neighbours_per_s: float = 0.0, num_requests: int = 150, **inputs: Any) -> Scenario:
-    """The busy scenario's nodes with Poisson arrivals, long deadlines, and background requests from a tenant `others`."""
+def steady(
+    rate_per_s: float, neighbours_per_s: float = 0.0, num_requests: int = 150, **inputs: Any
+) -> Scenario:
+    """The busy scenario's nodes with Poisson arrivals, long deadlines, and background requests from
+    a tenant `others`.
+    """
     return msgspec.structs.replace(
         busy_scenario(),
         workload=WorkloadConfig(
-            num_requests=num_requests, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, deadline_s=1.0, inputs=InputsConfig(**inputs)
+            num_requests=num_requests,
+            rate_per_s=rate_per_s,
+            burst_rate_per_s=rate_per_s,
+            deadline_s=1.0,
+            inputs=InputsConfig(**inputs),
         ),
-        background=BackgroundConfig(rate_per_s=neighbours_per_s, burst_rate_per_s=neighbours_per_s, tenant="others"),
+        background=BackgroundConfig(
+            rate_per_s=neighbours_per_s, burst_rate_per_s=neighbours_per_s, tenant="others"
+        ),
     )
 
 
@@ -75,9 +96,19 @@ def with_tier(scenario: Scenario, tier: Tier, **changes: object) -> Scenario:
     """The scenario with one tier changed."""
     topology = scenario.topology
     changed = msgspec.structs.replace(topology.tier(tier), **changes)
-    return msgspec.structs.replace(scenario, topology=msgspec.structs.replace(topology, **{tier: changed}))
+    return msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(topology, **{tier: changed})
+    )
 
 
-def outcomes_with(scenario: Scenario, decision: Decision, seed: int = SEED, examples: Examples | None = None) -> list[Outcome]:
+def outcomes_with(
+    scenario: Scenario, decision: Decision, seed: int = SEED, examples: Examples | None = None
+) -> list[Outcome]:
     """The outcomes when every request has the same decision."""
-    return run_episode(scenario, make_profile(scenario), seed, [decision] * scenario.workload.num_requests, examples).outcomes
+    return run_episode(
+        scenario,
+        make_profile(scenario),
+        seed,
+        [decision] * scenario.workload.num_requests,
+        examples,
+    ).outcomes

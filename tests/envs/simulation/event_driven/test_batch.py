@@ -25,19 +25,33 @@ NUM_REQUESTS = 60
 
 def scenario() -> Scenario:
     """Batching on the edge, and a small limit on requests in flight, so that some are refused."""
-    batching = with_tier(steady(25.0, 20.0, NUM_REQUESTS), "edge", batching=BatchingConfig(max_batch=4, fixed_fraction=0.5))
-    return msgspec.structs.replace(batching, topology=msgspec.structs.replace(batching.topology, max_in_flight=4))
+    batching = with_tier(
+        steady(25.0, 20.0, NUM_REQUESTS),
+        "edge",
+        batching=BatchingConfig(max_batch=4, fixed_fraction=0.5),
+    )
+    return msgspec.structs.replace(
+        batching, topology=msgspec.structs.replace(batching.topology, max_in_flight=4)
+    )
 
 
 def made(*, expected_error: bool = False) -> EventSim:
     """Two environments with all decisions."""
     profile = make_profile()
-    return EventSim(scenario(), profile, len(SEEDS), decisions=list_valid_decisions(profile), expected_error=expected_error)
+    return EventSim(
+        scenario(),
+        profile,
+        len(SEEDS),
+        decisions=list_valid_decisions(profile),
+        expected_error=expected_error,
+    )
 
 
 def actions(num_steps: int) -> np.ndarray:
     """Random decisions."""
-    return np.random.default_rng(0).integers(len(list_valid_decisions(make_profile())), size=(num_steps, len(SEEDS)))
+    return np.random.default_rng(0).integers(
+        len(list_valid_decisions(make_profile())), size=(num_steps, len(SEEDS))
+    )
 
 
 @pytest.mark.slow
@@ -55,12 +69,17 @@ def test_rewards_are_the_costs_of_the_typed_system() -> None:
         total, raw = total + step.reward, step.raw
         ended += zip(step.ended.env.tolist(), step.ended.request.tolist(), strict=True)
         assert step.done.all() == (index == NUM_REQUESTS - 1)
-    assert sorted(ended) == [(env, request) for env in range(len(SEEDS)) for request in range(NUM_REQUESTS)]
+
+    assert sorted(ended) == [
+        (env, request) for env in range(len(SEEDS)) for request in range(NUM_REQUESTS)
+    ]
     for env, seed in enumerate(SEEDS):
         chosen = {request: sim.decisions[action] for request, action in decided[env].items()}
         outcomes = EventSystem(scenario(), make_profile()).replay(seed, chosen)
         assert any(outcome.status == "overload" for outcome in outcomes)
-        assert total[env] == pytest.approx(-sum(compute_cost(scenario().objective, outcome) for outcome in outcomes))
+        assert total[env] == pytest.approx(
+            -sum(compute_cost(scenario().objective, outcome) for outcome in outcomes)
+        )
 
 
 @pytest.mark.slow
@@ -78,7 +97,9 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
 
 @pytest.mark.slow
 def test_pending_costs_are_a_potential() -> None:
-    """The pending cost is positive while requests are unfinished, and 0 before and after an episode."""
+    """The pending cost is positive while requests are unfinished, and 0 before and after an
+    episode.
+    """
     sim = made()
     sim.reset(SEEDS)
     assert (sim.pending_cost == 0).all()
@@ -99,8 +120,13 @@ def test_errors_may_be_expectations() -> None:
         sim.reset(SEEDS)
         ended = [sim.step(row).ended for row in actions(NUM_REQUESTS)]
         costs.append(
-            {(env, request): value for each in ended for env, request, value in zip(each.env, each.request, each.cost, strict=True)}
+            {
+                (env, request): value
+                for each in ended
+                for env, request, value in zip(each.env, each.request, each.cost, strict=True)
+            }
         )
+
     realised, expected = costs
     differences = {round(abs(realised[key] - expected[key]), 9) for key in realised}
     assert 0.0 in differences  # of failures
@@ -128,13 +154,22 @@ def test_a_tau_counts_only_when_it_is_due() -> None:
 
 @pytest.mark.slow
 def test_a_fallback_need_not_be_among_the_backups() -> None:
-    """The privacy limit forbids offloading, so the device computes the full network.  Its backups use the faster variant."""
+    """The privacy limit forbids offloading, so the device computes the full network.
+
+    Its backups use the faster variant.
+    """
     profile = make_profile()
     full = profile.variants["fp32"]
     profile = msgspec.structs.replace(
-        profile, variants={name: msgspec.structs.replace(one, accuracy=full.accuracy) for name, one in profile.variants.items()}
+        profile,
+        variants={
+            name: msgspec.structs.replace(one, accuracy=full.accuracy)
+            for name, one in profile.variants.items()
+        },
     )
     private = override_settings(steady(1.0, 20.0, 3), ["workload.max_similarity=0"])
-    sim = EventSim(private, profile, 1, decisions=profile.list_tier_decisions("fp32")[:2], expected_error=True)
+    sim = EventSim(
+        private, profile, 1, decisions=profile.list_tier_decisions("fp32")[:2], expected_error=True
+    )
     sim.reset([1])
     assert sum(sim.step(np.array([1])).ended.answered.sum() for _ in range(3)) == 3

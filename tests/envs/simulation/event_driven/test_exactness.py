@@ -1,4 +1,6 @@
-"""Tests that the compiled simulator equals the nodes' own state machines where it models everything."""
+"""Tests that the compiled simulator equals the nodes' own state machines where it models
+everything.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +40,21 @@ from tests.envs.profiles import (
     with_techniques,
 )
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
-from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, profiled_scenarios, random_actions
+from tests.envs.simulation.compiled.test_simulator import (
+    BREAKING,
+    NUM_ENVS,
+    SEEDS,
+    changed,
+    profiled_scenarios,
+    random_actions,
+)
 from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
-from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, run_episode, with_free_results, without_overheads
+from tests.envs.simulation.event_driven.episodes import (
+    DEVICE_ONLY,
+    run_episode,
+    with_free_results,
+    without_overheads,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -54,17 +68,33 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -
     """Compare latencies, costs and all observed fields."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
-    compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
+    compiled = run_compiled(
+        VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions
+    )
     for env, seed in enumerate(SEEDS):
-        observations, outcomes, job = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]])
-        assert compiled.answered[:, env].tolist() == [outcome.status == "ok" for outcome in outcomes]
-        np.testing.assert_allclose(compiled.latency_s[:, env], [outcome.latency_s for outcome in outcomes], rtol=0, atol=1e-4)
+        observations, outcomes, job = run_episode(
+            scenario, profile, seed, [decisions[action] for action in actions[:, env]]
+        )
+        assert compiled.answered[:, env].tolist() == [
+            outcome.status == "ok" for outcome in outcomes
+        ]
+        np.testing.assert_allclose(
+            compiled.latency_s[:, env],
+            [outcome.latency_s for outcome in outcomes],
+            rtol=0,
+            atol=1e-4,
+        )
         costs = [compute_cost(scenario.objective, outcome) for outcome in outcomes]
         np.testing.assert_allclose(compiled.cost[:, env], costs, rtol=0, atol=1e-3)
         begun = np.array([observation.at_s > 1.0 for observation in observations])
         by_nodes = RawState.from_observations(observations)
+
         # A device does not observe requests that it refuses at once, so they are not in its trends.
-        trends = RAW_FIELDS[TREND_ROWS] if by_nodes.num_in_flight.max() >= scenario.topology.max_in_flight else ()
+        trends = (
+            RAW_FIELDS[TREND_ROWS]
+            if by_nodes.num_in_flight.max() >= scenario.topology.max_in_flight
+            else ()
+        )
         check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], trends)
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
@@ -73,18 +103,22 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -
 
 def shortened(scenario: Scenario) -> Scenario:
     """The scenario with fewer requests."""
-    return msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=NUM_REQUESTS))
+    return msgspec.structs.replace(
+        scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=NUM_REQUESTS)
+    )
 
 
 def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ...]) -> None:
     """Check that each field agrees in at least 98 % of the observations."""
     agree = np.isclose(ours, by_nodes, rtol=1e-2, atol=1e-6)
     rows = [row for row, name in enumerate(RAW_FIELDS) if name not in unlike]
-    assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
+    assert agree[:, rows].mean(axis=0).min() >= 0.98, {
+        RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()
+    }
 
 
 def long_except(names: Iterable[str], *short: str) -> list[object]:
-    """The names as cases of a test.  All but those in `short` have the marker `long`."""
+    """The names as cases of a test. All but those in `short` have the marker `long`."""
     return [name if name in short else pytest.param(name, marks=pytest.mark.long) for name in names]
 
 
@@ -112,7 +146,9 @@ def test_it_is_exact(name: str) -> None:
 def test_it_is_exact_with_varying_speeds() -> None:
     scenario = changed(workload__deadline_s=0.3)
     steady = make_profile(scenario)
-    profile = msgspec.structs.replace(steady, speed_trace=SpeedTrace(((1.0, 3.0, 1.0), (0.5, 1.0, 2.0), (2.0, 0.7, 1.0)), 0.217))
+    profile = msgspec.structs.replace(
+        steady, speed_trace=SpeedTrace(((1.0, 3.0, 1.0), (0.5, 1.0, 2.0), (2.0, 0.7, 1.0)), 0.217)
+    )
     check(scenario, profile, list_valid_decisions(profile))
     usual_s, varied_s = (
         {
@@ -135,7 +171,9 @@ def test_it_is_exact_with_codecs_and_early_exits(deadline_s: float) -> None:
 
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
 def test_it_is_exact_with_image_files(deadline_s: float) -> None:
-    """Both simulators give the same results if inputs are image files of different sizes, which may be encoded anew."""
+    """Both simulators give the same results if inputs are image files of different sizes, which may
+    be encoded anew.
+    """
     techniques = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
     scenario = with_techniques(changed(workload__deadline_s=deadline_s), techniques)
     profile = with_files(make_rich_profile(scenario))
@@ -144,7 +182,12 @@ def test_it_is_exact_with_image_files(deadline_s: float) -> None:
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])
 @pytest.mark.parametrize(
-    "make", [pytest.param(busy_scenario, marks=pytest.mark.long), varying, pytest.param(constant, marks=pytest.mark.long)]
+    "make",
+    [
+        pytest.param(busy_scenario, marks=pytest.mark.long),
+        varying,
+        pytest.param(constant, marks=pytest.mark.long),
+    ],
 )
 def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: TrainingJob) -> None:
     """Both simulators give the same latencies, rounds and losses with a concurrent training job."""
@@ -154,12 +197,32 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
 
 
 TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
-AVOIDED = ("cloud_reachable", "cloud_backlog_s", "cloud_age_s", "cloud_num_own", "cloud_num_waiting")
-"""Fields that differ while a device avoids a cloud that has failed.  The compiled simulator has no circuit breakers."""
+AVOIDED = (
+    "cloud_reachable",
+    "cloud_backlog_s",
+    "cloud_age_s",
+    "cloud_num_own",
+    "cloud_num_waiting",
+)
+"""Fields that differ while a device avoids a cloud that has failed.
+
+The compiled simulator has no circuit breakers.
+"""
 UNEQUAL = {"rack": EdgeGroup(time_factor=0.7, cores=2), "box": EdgeGroup(count=2, time_factor=1.6)}
-OWN_LINK = LinkConfig(rate=CellularRate(median_bytes_per_s=2e6), down_rate=ConstantRate(bytes_per_s=1e12), delay_s=0.013, jitter_s=0.002)
-APART = {"near": EdgeGroup(time_factor=1.3), "far": EdgeGroup(count=2, uplink=OWN_LINK, wan=OWN_LINK)}
-IN_CELLS = {"old": DeviceGroup(count=4, time_factor=1.7, per_cell=2), "new": DeviceGroup(cores=2, uplink=OWN_LINK, edges=("box-1", "rack"))}
+OWN_LINK = LinkConfig(
+    rate=CellularRate(median_bytes_per_s=2e6),
+    down_rate=ConstantRate(bytes_per_s=1e12),
+    delay_s=0.013,
+    jitter_s=0.002,
+)
+APART = {
+    "near": EdgeGroup(time_factor=1.3),
+    "far": EdgeGroup(count=2, uplink=OWN_LINK, wan=OWN_LINK),
+}
+IN_CELLS = {
+    "old": DeviceGroup(count=4, time_factor=1.7, per_cell=2),
+    "new": DeviceGroup(cores=2, uplink=OWN_LINK, edges=("box-1", "rack")),
+}
 FLEETS = {
     "one edge": {"topology__num_devices": 5},
     "three edges": {"topology__num_devices": 7, "topology__num_edges": 3},
@@ -171,8 +234,19 @@ FLEETS = {
         "topology__uplink": BREAKING,
         "topology__wan": BREAKING,
     },
-    "failover to other edges": {"topology__num_devices": 4, "topology__edges": APART, "topology__uplink": BREAKING},
-    **{f"routes by {rule}": {"topology__num_devices": 5, "topology__edges": UNEQUAL, "topology__routing": rule} for rule in ROUTINGS},
+    "failover to other edges": {
+        "topology__num_devices": 4,
+        "topology__edges": APART,
+        "topology__uplink": BREAKING,
+    },
+    **{
+        f"routes by {rule}": {
+            "topology__num_devices": 5,
+            "topology__edges": UNEQUAL,
+            "topology__routing": rule,
+        }
+        for rule in ROUTINGS
+    },
     "links of their own": {"topology__num_devices": 3, "topology__edges": APART},
     "a direct link to the cloud": {"topology__num_devices": 7, "topology__cloud_uplink": OWN_LINK},
     "edges and the cloud in turn": {
@@ -186,10 +260,19 @@ FLEETS = {
 
 
 @pytest.mark.parametrize(
-    "name", long_except(FLEETS, "outages", "failover to other edges", "edges and the cloud in turn", "unequal devices in cells")
+    "name",
+    long_except(
+        FLEETS,
+        "outages",
+        "failover to other edges",
+        "edges and the cloud in turn",
+        "unequal devices in cells",
+    ),
 )
 def test_it_is_exact_with_several_devices(name: str) -> None:
-    scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
+    scenario = with_free_results(
+        changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name])
+    )
     profile = without_overheads(make_profile(scenario))
     decisions = list_valid_decisions(profile)
     costs, observed, contention = [], [], {VectorSim: [], EventSim: []}
@@ -201,40 +284,64 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
         observed.append([])
         for actions in random_actions(len(decisions), sim.num_requests):
             observed[-1].append(raw.matrix.T)
-            time_factors[simulator].append(np.ones((2, NUM_ENVS)) if raw.machines is None else raw.machines[:2])
-            contention[simulator].append(np.zeros((4, NUM_ENVS)) if raw.contention is None else raw.contention[:4])
+            time_factors[simulator].append(
+                np.ones((2, NUM_ENVS)) if raw.machines is None else raw.machines[:2]
+            )
+            contention[simulator].append(
+                np.zeros((4, NUM_ENVS)) if raw.contention is None else raw.contention[:4]
+            )
             step = sim.step(actions)
             raw = step.raw
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
+
     np.testing.assert_allclose(*costs, rtol=0, atol=1e-3)
     np.testing.assert_allclose(*time_factors.values())
     assert np.min(np.mean(contention[VectorSim], axis=(0, 2))) > 5e-4
-    assert np.isclose(contention[VectorSim], contention[EventSim], rtol=0.02, atol=1e-4).mean() > 0.95
+    assert (
+        np.isclose(contention[VectorSim], contention[EventSim], rtol=0.02, atol=1e-4).mean() > 0.95
+    )
     unlike = {"few in flight": RAW_FIELDS[TREND_ROWS], "outages": AVOIDED}.get(name, ())
     check_observed(*(np.concatenate(each[len(each) // 4 :]) for each in observed), unlike=unlike)
 
 
 def test_overheads_add_up() -> None:
     """Without queueing, both simulators give the same latencies with runtime overheads."""
-    calm = changed(workload=WorkloadConfig(rate_per_s=0.7, burst_rate_per_s=0.7), background=BackgroundConfig())
+    calm = changed(
+        workload=WorkloadConfig(rate_per_s=0.7, burst_rate_per_s=0.7), background=BackgroundConfig()
+    )
     scenario = shortened(with_techniques(calm))
     profile = make_rich_profile(scenario)
     uplink = msgspec.structs.replace(scenario.topology.uplink, rate=ConstantRate(bytes_per_s=1e6))
-    scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
+    scenario = msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink)
+    )
     decisions = list_valid_decisions(profile, scenario.techniques)
     actions = random_actions(len(decisions), NUM_REQUESTS)
-    compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
+    compiled = run_compiled(
+        VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions
+    )
     for env, seed in enumerate(SEEDS):
-        outcomes = run_episode(scenario, profile, seed, [decisions[action] for action in actions[:, env]]).outcomes
+        outcomes = run_episode(
+            scenario, profile, seed, [decisions[action] for action in actions[:, env]]
+        ).outcomes
         ours = np.array([outcome.latency_s for outcome in outcomes])
         assert np.isclose(ours, compiled.latency_s[:, env], rtol=0, atol=1e-9).mean() > 0.9
 
 
-def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_share: float = 0.0) -> list[float]:
+def mean_costs(
+    scenario: Scenario, profile: Profile, num_episodes: int, varied_share: float = 0.0
+) -> list[float]:
     """The cost of the queue price in each simulator, which decides on its own observations."""
     costs = []
     for simulator in (VectorSim, EventSim):
-        sim = simulator(shortened(scenario), profile, num_episodes, expected_error=True, pool_size=1, varied_share=varied_share)
+        sim = simulator(
+            shortened(scenario),
+            profile,
+            num_episodes,
+            expected_error=True,
+            pool_size=1,
+            varied_share=varied_share,
+        )
         rule, raw, total = QueuePrice(sim.cost_model), sim.reset(range(1, 1 + num_episodes)), 0.0
         for _ in range(NUM_REQUESTS):
             step = sim.step(rule.choose(raw))
@@ -248,7 +355,9 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
     """Nodes learn the speed of single threads from their slowdown."""
     scenario = unemulated(changed(workload__rate_per_s=30.0))
     profile = with_cores(make_profile(scenario), Cores(3, 1.6))
-    patient = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S))
+    patient = msgspec.structs.replace(
+        scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S)
+    )
     check(patient, profile, list_valid_decisions(profile))
     compiled, by_nodes = mean_costs(scenario, profile, 16)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
@@ -256,7 +365,9 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
 
 @pytest.mark.long
 def test_both_agree_on_the_prices_of_a_crowd() -> None:
-    scenario = load_scenario("congested", settings=["topology.num_devices=32", "workload.num_requests=20"])
+    scenario = load_scenario(
+        "congested", settings=["topology.num_devices=32", "workload.num_requests=20"]
+    )
     costs = []
     for simulator in (VectorSim, EventSim):
         sim = simulator(*resolve(scenario, None), 4, expected_error=True, pool_size=1)
@@ -277,22 +388,32 @@ def test_both_agree_on_varied_episodes() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not TRACES.exists(), reason="DRLCTL_DATA does not say where network/nuwins.jsonl.gz is")
+@pytest.mark.skipif(
+    not TRACES.exists(), reason="DRLCTL_DATA does not say where network/nuwins.jsonl.gz is"
+)
 @pytest.mark.parametrize("name", ["congested", "grocery"])
 def test_both_agree_on_measured_traces(name: str) -> None:
     scenario, profile = resolve(name, None)
-    uplink = msgspec.structs.replace(scenario.topology.uplink, rate=TraceRate(path=str(TRACES), direction="up"))
-    scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
+    uplink = msgspec.structs.replace(
+        scenario.topology.uplink, rate=TraceRate(path=str(TRACES), direction="up")
+    )
+    scenario = msgspec.structs.replace(
+        scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink)
+    )
     compiled, by_nodes = mean_costs(scenario, profile, num_episodes=16)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
 
 
 def test_an_episodes_estimates_come_from_its_own_trace(tmp_path: Path) -> None:
     """The file also has a trace that is 2,000 times slower, which other seeds draw."""
-    (tmp_path / "two.jsonl").write_text("".join(json.dumps({"t": [0, 600], "mbps": [mbps] * 2}) + "\n" for mbps in (40, 0.02)))
+    (tmp_path / "two.jsonl").write_text(
+        "".join(json.dumps({"t": [0, 600], "mbps": [mbps] * 2}) + "\n" for mbps in (40, 0.02))
+    )
     rate = TraceRate(path=str(tmp_path / "two.jsonl"))
     assert draw_trace(rate, 0, "uplink", "up").max() < 1e4, "the trace of a link without an episode"
     seed = next(seed for seed in range(99) if draw_trace(rate, seed, "uplink", "up").min() > 1e6)
     scenario = shortened(changed(topology__uplink=LinkConfig(rate=rate, delay_s=0.01)))
-    observations = run_episode(scenario, make_profile(scenario), seed, [DEVICE_ONLY] * NUM_REQUESTS).observations
+    observations = run_episode(
+        scenario, make_profile(scenario), seed, [DEVICE_ONLY] * NUM_REQUESTS
+    ).observations
     assert min(observation.links[0].rate_bytes_per_s for observation in observations) > 1e6

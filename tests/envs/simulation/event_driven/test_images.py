@@ -25,14 +25,19 @@ CAMERA = steady(20.0, num_requests=40, frames_per_image=6.0, stream="camera")
 
 def of_many(info: VariantProfile) -> VariantProfile:
     """The profile for a split with more examples than are used as inputs."""
-    correct = {split: tuple(bits * (MAX_SAMPLE // NUM_EXAMPLES) for bits in rows) for split, rows in info.correct.items()}
+    correct = {
+        split: tuple(bits * (MAX_SAMPLE // NUM_EXAMPLES) for bits in rows)
+        for split, rows in info.correct.items()
+    }
     return msgspec.structs.replace(info, correct=correct)
 
 
 @pytest.fixture
 def profile() -> Profile:
     plain = make_profile()
-    return msgspec.structs.replace(plain, variants={name: of_many(info) for name, info in plain.variants.items()})
+    return msgspec.structs.replace(
+        plain, variants={name: of_many(info) for name, info in plain.variants.items()}
+    )
 
 
 @pytest.fixture
@@ -42,7 +47,9 @@ def large_splits(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     shutil.copytree(digits_model, folder)
     images = np.random.default_rng(0).integers(0, 256, (NUM_IMAGES, 1, 1, 64, 64), dtype=np.uint8)
     examples = Examples(images=images, labels=np.arange(NUM_IMAGES) % 10)
-    save_examples(folder, {"validation": examples, "test": examples}, {"validation": {}, "test": {}})
+    save_examples(
+        folder, {"validation": examples, "test": examples}, {"validation": {}, "test": {}}
+    )
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
 
 
@@ -55,9 +62,15 @@ def large_splits(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     ],
     ids=["filter", "cache of similar inputs"],
 )
-def test_a_large_split_uses_the_images_of_live_requests(scenario: Scenario, profile: Profile) -> None:
+def test_a_large_split_uses_the_images_of_live_requests(
+    scenario: Scenario, profile: Profile
+) -> None:
     """The simulated cache and frame filter compare the same images that live requests send."""
     edge_only = list_valid_decisions(profile, NO_TECHNIQUES)[0]
     system = EventSystem(scenario, profile, split="test")
     outcomes = system.replay(3, dict.fromkeys(range(40), edge_only))
-    assert {outcome.reused for outcome in outcomes} & {"filter-unchanged", "cache-exact", "cache-similar"}
+    assert {outcome.reused for outcome in outcomes} & {
+        "filter-unchanged",
+        "cache-exact",
+        "cache-similar",
+    }

@@ -8,7 +8,14 @@ import pytest
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, EDGE_ONLY, SEED, run_episode, steady, with_tier
+from tests.envs.simulation.event_driven.episodes import (
+    DEVICE_ONLY,
+    EDGE_ONLY,
+    SEED,
+    run_episode,
+    steady,
+    with_tier,
+)
 from tests.envs.simulation.reusing import make_examples
 
 NUM = 120
@@ -19,7 +26,11 @@ def flawless(profile: Profile) -> Profile:
     """The profile with only correct predictions."""
     variants = {
         name: msgspec.structs.replace(
-            info, correct={split: tuple("1" * len(bits) for bits in lines) for split, lines in info.correct.items()}
+            info,
+            correct={
+                split: tuple("1" * len(bits) for bits in lines)
+                for split, lines in info.correct.items()
+            },
         )
         for name, info in profile.variants.items()
     }
@@ -32,7 +43,9 @@ def test_noisy_versions_of_a_image_share_its_prediction() -> None:
     scenario = steady(10.0, num_requests=NUM, **NOISY)
     for distance, similar in ((24, True), (None, False)):
         caching = with_tier(scenario, "edge", cache=CacheConfig(max_distance=distance))
-        outcomes = run_episode(caching, flawless(make_profile()), SEED, [EDGE_ONLY] * NUM, make_examples()).outcomes
+        outcomes = run_episode(
+            caching, flawless(make_profile()), SEED, [EDGE_ONLY] * NUM, make_examples()
+        ).outcomes
         reused = [outcome.reused for outcome in outcomes]
         assert ("cache-similar" in reused) is similar
         assert "cache-exact" in reused
@@ -41,23 +54,39 @@ def test_noisy_versions_of_a_image_share_its_prediction() -> None:
 
 def test_errors_of_sharing_are_counted() -> None:
     """A reused prediction is correct only if both images have the same label."""
-    scenario = with_tier(steady(10.0, num_requests=NUM, zipf_exponent=0.1), "device", cache=CacheConfig(max_distance=160))
+    scenario = with_tier(
+        steady(10.0, num_requests=NUM, zipf_exponent=0.1),
+        "device",
+        cache=CacheConfig(max_distance=160),
+    )
     examples = make_examples()
-    outcomes = run_episode(scenario, flawless(make_profile()), SEED, [DEVICE_ONLY] * NUM, examples).outcomes
+    outcomes = run_episode(
+        scenario, flawless(make_profile()), SEED, [DEVICE_ONLY] * NUM, examples
+    ).outcomes
     similar = [outcome.correct for outcome in outcomes if outcome.reused == "cache-similar"]
     assert len(similar) > 60
     assert 0.02 < sum(map(bool, similar)) / len(similar) < 0.4
-    assert all(outcome.correct for outcome in outcomes if outcome.reused == "no" and outcome.status == "ok")
+    assert all(
+        outcome.correct for outcome in outcomes if outcome.reused == "no" and outcome.status == "ok"
+    )
 
 
 @pytest.mark.slow
 def test_without_classes_a_prediction_fits_only_its_own_image() -> None:
     """Answers such as segmentation maps are right only for the image that they were computed for."""
     profile = msgspec.structs.replace(flawless(make_profile()), classes=())
-    noisy = with_tier(steady(10.0, num_requests=NUM, **NOISY), "edge", cache=CacheConfig(max_distance=24))
-    others = with_tier(steady(10.0, num_requests=NUM, zipf_exponent=0.1), "edge", cache=CacheConfig(max_distance=160))
+    noisy = with_tier(
+        steady(10.0, num_requests=NUM, **NOISY), "edge", cache=CacheConfig(max_distance=24)
+    )
+    others = with_tier(
+        steady(10.0, num_requests=NUM, zipf_exponent=0.1),
+        "edge",
+        cache=CacheConfig(max_distance=160),
+    )
     for scenario, right in ((noisy, True), (others, False)):
         outcomes = run_episode(scenario, profile, SEED, [EDGE_ONLY] * NUM, make_examples()).outcomes
         similar = {outcome.correct for outcome in outcomes if outcome.reused == "cache-similar"}
         assert similar == {right}
-        assert {(outcome.correct, outcome.prediction) for outcome in outcomes if outcome.reused == "no"} == {(True, None)}
+        assert {
+            (outcome.correct, outcome.prediction) for outcome in outcomes if outcome.reused == "no"
+        } == {(True, None)}

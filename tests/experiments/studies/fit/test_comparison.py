@@ -99,7 +99,9 @@ def test_a_minority_cannot_vouch_for_the_site() -> None:
 def test_a_few_examples_do_not_corroborate_a_large_client() -> None:
     assert judge([FLATTERING], [(0, 1, 0, 9)]).is_better
     comparison = judge([FLATTERING], [(0, 1, 0, 8)])
-    assert comparison.gaps == ["without c0, the job has 9 held-out examples, and a verdict needs 10"]
+    assert comparison.gaps == [
+        "without c0, the job has 9 held-out examples, and a verdict needs 10"
+    ]
 
 
 def test_a_class_at_one_client_is_named_but_does_not_block() -> None:

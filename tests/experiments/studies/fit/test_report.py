@@ -31,7 +31,19 @@ def records(job: FitJob) -> list[RoundRecord]:
     """Two rounds."""
     air = AIR_COST if job.air is not None else None
     times = {"compute_s": 1.0, "transfer_s": 0.0, "waiting_s": 0.0}
-    return [RoundRecord(round=number, tau=1, at_s=number, clients=(), loss=1.0, accuracy=number / 3, air=air, **times) for number in (1, 2)]
+    return [
+        RoundRecord(
+            round=number,
+            tau=1,
+            at_s=number,
+            clients=(),
+            loss=1.0,
+            accuracy=number / 3,
+            air=air,
+            **times,
+        )
+        for number in (1, 2)
+    ]
 
 
 def page_of(folder: RunFolder) -> str:
@@ -42,21 +54,34 @@ def page_of(folder: RunFolder) -> str:
 @pytest.mark.long
 def test_both_techniques_are_beside_fedavg(tmp_path: Path) -> None:
     """The page has a figure for each, and says what is modelled."""
-    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "study", "fit"], seeds=(1,), name="compared")
+    folder = create_run(
+        tmp_path,
+        Scenario(name="calm"),
+        command=["drlctl", "study", "fit"],
+        seeds=(1,),
+        name="compared",
+    )
     ledger = FitLedger(folder, JOBS, ())
     for job in JOBS:
         ledger.add(job, records(job))
+
     text = page_of(folder)
     assert text.count("<img") == 2 + len(JOBS)
     assert all(job.name in text for job in JOBS)
     assert "quiet (modelled air)" in text
-    assert {path.stem for path in folder.plots.iterdir()} == {"stragglers", "over-the-air", *(f"rounds-{job.name}" for job in JOBS)}
+    assert {path.stem for path in folder.plots.iterdir()} == {
+        "stragglers",
+        "over-the-air",
+        *(f"rounds-{job.name}" for job in JOBS),
+    }
 
 
 @pytest.mark.slow
 def test_a_run_without_fedavg_has_only_its_curves(tmp_path: Path) -> None:
     """There is nothing to compare the techniques with."""
-    folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "fit"], seeds=(1,), name="other")
+    folder = create_run(
+        tmp_path, Scenario(name="calm"), command=["drlctl", "fit"], seeds=(1,), name="other"
+    )
     ledger = FitLedger(folder, JOBS[1:], ())
     ledger.add(JOBS[1], records(JOBS[1]))
     assert page_of(folder).count("<img") == 1
@@ -69,7 +94,10 @@ def test_the_upload_over_the_air_is_drawn_for_the_best_signal() -> None:
 
 def test_curves_say_who_chose_tau_and_show_the_serving_latency() -> None:
     first, second = records(JOBS[0])
-    rounds = [replace(first, tau_by="configuration"), replace(second, tau=5, tau_by="policy", serving_s=0.02)]
+    rounds = [
+        replace(first, tau_by="configuration"),
+        replace(second, tau=5, tau_by="policy", serving_s=0.02),
+    ]
     *_, tau, _, serving = draw_curves(make_summary(), rounds).axes
     assert {line.get_label(): line.get_xydata().tolist() for line in tau.lines} == {
         "set by the configuration": [[1, 1]],

@@ -18,7 +18,16 @@ from tests.experiments.studies.fit.summaries import make_summary
 
 FIRST, SECOND, THIRD = JOBS = tuple(FitJob(name=name) for name in ("first", "second", "third"))
 RECORDS = tuple(
-    RoundRecord(round=number, tau=10, at_s=float(number), clients=(), loss=1.0 / number, compute_s=1.0, transfer_s=0.0, waiting_s=0.0)
+    RoundRecord(
+        round=number,
+        tau=10,
+        at_s=float(number),
+        clients=(),
+        loss=1.0 / number,
+        compute_s=1.0,
+        transfer_s=0.0,
+        waiting_s=0.0,
+    )
     for number in (1, 2)
 )
 
@@ -36,13 +45,22 @@ def names_of(folder: RunFolder) -> list[str]:
 def test_a_resumed_run_continues_with_the_remaining_jobs(tmp_path: Path) -> None:
     """A resumed run continues with the jobs that were neither finished nor left out."""
     before = ledger(tmp_path)
-    assert before.run == FitRun(folder=str(tmp_path), emulated=("a link",), jobs=(), unplayed=("first", "second", "third"))
+    assert before.run == FitRun(
+        folder=str(tmp_path), emulated=("a link",), jobs=(), unplayed=("first", "second", "third")
+    )
     before.add(FIRST, RECORDS)
     before.leave_out(SECOND, "no such cut")
     again = ledger(tmp_path)
     assert again.remaining == (THIRD,)
-    assert again.run == before.run == msgspec.json.decode(RunFolder(tmp_path).summary.read_bytes(), type=FitRun)
-    assert (again.run.left_out, again.run.unplayed) == ((LeftOut(name="second", reason="no such cut"),), ("third",))
+    assert (
+        again.run
+        == before.run
+        == msgspec.json.decode(RunFolder(tmp_path).summary.read_bytes(), type=FitRun)
+    )
+    assert (again.run.left_out, again.run.unplayed) == (
+        (LeftOut(name="second", reason="no such cut"),),
+        ("third",),
+    )
     again.add(THIRD, RECORDS)
     assert ledger(tmp_path).remaining == ()
     assert names_of(RunFolder(tmp_path)) == ["first", "first", "third", "third"]
@@ -78,21 +96,33 @@ def test_a_job_without_a_summary_runs_again(tmp_path: Path) -> None:
     assert ledger(tmp_path).remaining == JOBS
 
 
-@pytest.mark.parametrize(("name", "text"), [("summary.json", b"{"), ("summary.json", b"\xff"), ("rounds.jsonl", b"nothing\n")])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("summary.json", b"{"), ("summary.json", b"\xff"), ("rounds.jsonl", b"nothing\n")],
+)
 def test_a_corrupt_file_is_named(tmp_path: Path, name: str, text: bytes) -> None:
     """The error for a corrupt file names it and says what to do."""
     ledger(tmp_path).add(FIRST, RECORDS)
     (tmp_path / name).write_bytes(text)
-    with pytest.raises(InvalidInput, match=r"summary\.json or rounds\.jsonl is corrupt.*remove both"):
+    with pytest.raises(
+        InvalidInput, match=r"summary\.json or rounds\.jsonl is corrupt.*remove both"
+    ):
         ledger(tmp_path)
 
 
 def test_jobs_that_are_missing_in_the_table_are_named_below_it() -> None:
-    """Each job that was left out with its reason, and those that did not finish; a whole run has no such lines."""
+    """Each job that was left out with its reason, and those that did not finish; a whole run has no
+    such lines.
+    """
     run = FitRun(folder="", emulated=("a link",), jobs=(make_summary(name="first"),))
     assert describe_missing_jobs(run) == []
-    partial = msgspec.structs.replace(run, left_out=(LeftOut(name="second", reason="no such cut"),), unplayed=("third", "fourth"))
-    assert describe_missing_jobs(partial) == ["left out: second: no such cut", "not finished: third, fourth"]
+    partial = msgspec.structs.replace(
+        run, left_out=(LeftOut(name="second", reason="no such cut"),), unplayed=("third", "fourth")
+    )
+    assert describe_missing_jobs(partial) == [
+        "left out: second: no such cut",
+        "not finished: third, fourth",
+    ]
     stream = io.StringIO()
     print_report(make_fit_report(partial, {}), stream)
     lines = stream.getvalue().splitlines()

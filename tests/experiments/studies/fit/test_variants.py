@@ -43,10 +43,15 @@ def test_every_variant_is_a_job_of_its_own(base: FitJob) -> None:
     assert {job.data.num_clients for job in jobs} == {base.data.num_clients}
     found = {job.name: job.architecture for job in jobs}
     assert found["federated"] == found["FedProx"] == "federated"
-    assert all(found.get(name, name) == name for name in ("hierarchical", "centralised", "split", "local", "gossip"))
+    assert all(
+        found.get(name, name) == name
+        for name in ("hierarchical", "centralised", "split", "local", "gossip")
+    )
     assert {"hierarchical", "split"}.issubset(found) == (base.root == "cloud")
     moved = [job for job in jobs if job.name.startswith("transfer-")]
-    assert [(job.model, job.freezes_layers) for job in moved] == 2 * [(base.model or "digits-pretrained", True)]
+    assert [(job.model, job.freezes_layers) for job in moved] == 2 * [
+        (base.model or "digits-pretrained", True)
+    ]
 
 
 def test_private_data_are_compared_without_copies() -> None:
@@ -60,11 +65,21 @@ def test_rounds_are_counted_where_not_each_has_a_record() -> None:
     """Rounds until the target are counted correctly if only some rounds have a record."""
     records = [
         RoundRecord(
-            round=2 * number, tau=1, at_s=1.0, clients=(), loss=1.0, accuracy=number / 4, compute_s=1.0, transfer_s=0.0, waiting_s=0.0
+            round=2 * number,
+            tau=1,
+            at_s=1.0,
+            clients=(),
+            loss=1.0,
+            accuracy=number / 4,
+            compute_s=1.0,
+            transfer_s=0.0,
+            waiting_s=0.0,
         )
         for number in (1, 2, 3, 4)
     ]
-    summary = summarise_fit(FitJob(architecture="local", rounds=8, evaluate_every=2, target_accuracy=0.7), records)
+    summary = summarise_fit(
+        FitJob(architecture="local", rounds=8, evaluate_every=2, target_accuracy=0.7), records
+    )
     assert summary.rounds == 8
     assert summary.reached is not None
     assert summary.reached.rounds == 6
@@ -73,7 +88,17 @@ def test_rounds_are_counted_where_not_each_has_a_record() -> None:
 def test_a_summary_says_that_secure_aggregation_was_on_and_what_it_cost() -> None:
     """The summary has the bytes and time of secure aggregation."""
     cost = MaskingCost(up_bytes=10, down_bytes=20, exchange_s=0.5, reveal_s=0.25)
-    record = RoundRecord(round=1, tau=1, at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0, masking=cost)
+    record = RoundRecord(
+        round=1,
+        tau=1,
+        at_s=1.0,
+        clients=(),
+        loss=1.0,
+        compute_s=1.0,
+        transfer_s=0.0,
+        waiting_s=0.0,
+        masking=cost,
+    )
     summary = summarise_fit(FitJob(secure_aggregation=True), [record, record])
     assert (summary.secure_aggregation, summary.masking_bytes, summary.masking_s) == (True, 60, 1.5)
     assert make_fit_grid([summary]).rows[0][0] == "fit (secure)"
@@ -82,5 +107,17 @@ def test_a_summary_says_that_secure_aggregation_was_on_and_what_it_cost() -> Non
 def test_the_legend_explains_all_columns() -> None:
     """The legend explains all columns, and `to target` for jobs without a target."""
     legend = " ".join(map(" ".join, LEGEND))
-    assert all(word in legend for word in ("seconds", "compute", "transfer", "waiting", "raw", "MODELLED", "missing", "99%"))
+    assert all(
+        word in legend
+        for word in (
+            "seconds",
+            "compute",
+            "transfer",
+            "waiting",
+            "raw",
+            "MODELLED",
+            "missing",
+            "99%",
+        )
+    )
     assert {"s to target", "kB to target"} <= set(COLUMNS)

@@ -16,7 +16,16 @@ from drlctl.experiments.studies.levels.scale import (
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.messages import AirSpec, DataSpec, Decision, FitJob, PrivacyConfig, StragglerSpec, TauSpec, TensorSpec
+from drlctl.runtime.messages import (
+    AirSpec,
+    DataSpec,
+    Decision,
+    FitJob,
+    PrivacyConfig,
+    StragglerSpec,
+    TauSpec,
+    TensorSpec,
+)
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 TOPOLOGY = Topology(
@@ -39,7 +48,13 @@ def make_manifest(num_stages: int = 3) -> Manifest:
         size_bytes=0,
     )
     return Manifest(
-        model="m", classes=("a", "b"), num_stages=num_stages, exit_ends=(num_stages,), variants={"fp32": info}, dataset="", built_on=""
+        model="m",
+        classes=("a", "b"),
+        num_stages=num_stages,
+        exit_ends=(num_stages,),
+        variants={"fp32": info},
+        dataset="",
+        built_on="",
     )
 
 
@@ -70,12 +85,15 @@ def test_jobs_differ_by_their_place_alone() -> None:
         assert job.rounds * job.edge_rounds * job.tau.tau == 32
         assert (job.network, job.data, job.local) == (base.network, DataSpec(), base.local)
         assert (job.target_accuracy, job.tau.rule) == (None, "fixed")
+
     odd = make_training_jobs(FitJob(rounds=3))
     assert (odd["cloud-edge"].rounds, odd["cloud-edge"].edge_rounds) == (3, 1)
     assert len({job.name for job in odd.values()}) == 4
 
 
-@pytest.mark.parametrize("base", [FitJob(stragglers=StragglerSpec(rule="leave_out")), FitJob(air=AirSpec())])
+@pytest.mark.parametrize(
+    "base", [FitJob(stragglers=StragglerSpec(rule="leave_out")), FitJob(air=AirSpec())]
+)
 def test_techniques_of_federated_rounds_are_off(base: FitJob) -> None:
     """The other architectures would refuse them."""
     assert make_training_jobs(base) == make_training_jobs(FitJob())
@@ -93,7 +111,9 @@ def test_predicted_latency_is_the_sum_of_its_parts() -> None:
     """The predicted latency is the sum of compute times, transfers and delays."""
 
     def seconds(*cuts: int) -> float:
-        return predict_latency_s(make_manifest(), Decision(model="m", variant="fp32", cuts=cuts, exit=0), TOPOLOGY)
+        return predict_latency_s(
+            make_manifest(), Decision(model="m", variant="fp32", cuts=cuts, exit=0), TOPOLOGY
+        )
 
     assert seconds(3, 3) == pytest.approx(10 * 3.5)
     assert seconds(0, 3) == pytest.approx(2 * 3.5 + 0.4 + 1.0)
@@ -104,7 +124,9 @@ def test_predicted_latency_is_the_sum_of_its_parts() -> None:
 def test_the_fastest_cut_is_taken() -> None:
     """A placement takes its cut with the least predicted latency."""
     manifest = make_manifest()
-    cheaper = msgspec.structs.replace(TOPOLOGY, wan=LinkConfig(rate=ConstantRate(bytes_per_s=1000.0), delay_s=2.0))
+    cheaper = msgspec.structs.replace(
+        TOPOLOGY, wan=LinkConfig(rate=ConstantRate(bytes_per_s=1000.0), delay_s=2.0)
+    )
     assert choose_placement("cloud-edge", manifest, "fp32", cheaper).cuts == (0, 2)
     assert choose_placement("in-edge", manifest, "fp32", TOPOLOGY).cuts == (0, 3)
     assert choose_placement("device", manifest, "fp32", TOPOLOGY).cuts == (3, 3)
@@ -116,10 +138,17 @@ def test_the_fastest_cut_is_taken() -> None:
 def test_slowdowns_apply_to_all_models() -> None:
     """`fix_slowdowns` converts a target time for one model into a slowdown for all models."""
     configured = Topology(
-        device=TierConfig(full_model_s=0.06), edge=TierConfig(full_model_s=0.01), cloud=TierConfig(slowdown=1.5), uplink=TOPOLOGY.uplink
+        device=TierConfig(full_model_s=0.06),
+        edge=TierConfig(full_model_s=0.01),
+        cloud=TierConfig(slowdown=1.5),
+        uplink=TOPOLOGY.uplink,
     )
     topology = fix_slowdowns(configured, 0.002)
-    assert (topology.device.slowdown, topology.edge.slowdown, topology.cloud.slowdown) == pytest.approx((30.0, 5.0, 1.5))
+    assert (
+        topology.device.slowdown,
+        topology.edge.slowdown,
+        topology.cloud.slowdown,
+    ) == pytest.approx((30.0, 5.0, 1.5))
     assert topology.device.full_model_s is None
     assert topology.uplink == configured.uplink
     assert fix_slowdowns(Topology(num_edges=3), 0.002) == Topology()

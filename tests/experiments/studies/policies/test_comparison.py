@@ -37,14 +37,23 @@ def make_matchup(**changes: object) -> Matchup:
         make_system=lambda: QueueSystem(SCENARIO, released=ShortestQueue()),
         simulated_policies=toy_policies(),
         make_simulator=lambda: QueueSystem(SCENARIO, 1.1),
-        sources=RecordSources(exit_ends=EXIT_ENDS, num_examples=NUM_EXAMPLES, replayer=QueueSystem(SCENARIO, 1.1)),
+        sources=RecordSources(
+            exit_ends=EXIT_ENDS, num_examples=NUM_EXAMPLES, replayer=QueueSystem(SCENARIO, 1.1)
+        ),
     )
     return msgspec.structs.replace(matchup, **changes)
 
 
 def make_run(root: Path) -> RunFolder:
     """A run folder for the toy scenario."""
-    return create_run(root, SCENARIO, command=["drlctl", "evaluate", "toy"], seeds=SCENARIO.evaluation.seeds, learned="learned", name="run")
+    return create_run(
+        root,
+        SCENARIO,
+        command=["drlctl", "evaluate", "toy"],
+        seeds=SCENARIO.evaluation.seeds,
+        learned="learned",
+        name="run",
+    )
 
 
 def test_a_run_leaves_its_records_and_summary(tmp_path: Path) -> None:
@@ -65,7 +74,9 @@ def test_a_run_leaves_its_records_and_summary(tmp_path: Path) -> None:
 def test_the_summary_can_be_computed_again(tmp_path: Path) -> None:
     """The summary can be computed again from the run's files."""
     folder = make_run(tmp_path)
-    broken = make_matchup(make_system=lambda: Breaking(SCENARIO, lambda seed: seed == 2), policies=toy_policies())
+    broken = make_matchup(
+        make_system=lambda: Breaking(SCENARIO, lambda seed: seed == 2), policies=toy_policies()
+    )
     summary = compare(broken, folder)
     assert len(summary.failures) == 5
     assert summary.policies["greedy"].seeds == (1, 3)
@@ -75,7 +86,12 @@ def test_the_summary_can_be_computed_again(tmp_path: Path) -> None:
 def test_an_earlier_versions_summary_is_computed_again(tmp_path: Path) -> None:
     """An older summary is computed again if it lists failed episodes."""
     folder = make_run(tmp_path)
-    summary = compare(make_matchup(make_system=lambda: Breaking(SCENARIO, lambda seed: seed == 2), policies=toy_policies()), folder)
+    summary = compare(
+        make_matchup(
+            make_system=lambda: Breaking(SCENARIO, lambda seed: seed == 2), policies=toy_policies()
+        ),
+        folder,
+    )
     folder.summary.write_bytes(msgspec.json.encode({"schema": 1, "failures": summary.failures}))
     assert summarise_run(folder) == summary
     folder.summary.write_bytes(b'{"schema": 1, "fail')
@@ -85,7 +101,10 @@ def test_an_earlier_versions_summary_is_computed_again(tmp_path: Path) -> None:
 
 def test_a_broken_simulator_does_not_lose_the_live_run(tmp_path: Path) -> None:
     """If the simulator fails, the live results stay, and the failures name the simulator."""
-    summary = compare(make_matchup(make_simulator=lambda: Breaking(SCENARIO, lambda seed: seed == 1)), make_run(tmp_path))
+    summary = compare(
+        make_matchup(make_simulator=lambda: Breaking(SCENARIO, lambda seed: seed == 1)),
+        make_run(tmp_path),
+    )
     assert {failure.seed for failure in summary.failures} == {1}
     assert all(failure.error.startswith("in the simulator: ") for failure in summary.failures)
     assert summary.policies["learned"].requests == 180
@@ -94,12 +113,19 @@ def test_a_broken_simulator_does_not_lose_the_live_run(tmp_path: Path) -> None:
 def test_a_run_without_a_simulator(tmp_path: Path) -> None:
     """Without a simulator, there is no comparison with live results."""
     folder = make_run(tmp_path)
-    assert compare(make_matchup(make_simulator=None, sources=RecordSources()), folder).sim_to_live is None
+    assert (
+        compare(make_matchup(make_simulator=None, sources=RecordSources()), folder).sim_to_live
+        is None
+    )
     assert not folder.simulated.exists()
 
 
 def test_a_run_where_everything_broke_says_why(tmp_path: Path) -> None:
     """If all episodes fail, the error has their reason."""
-    matchup = make_matchup(make_system=lambda: Breaking(SCENARIO, lambda seed: True), policies=toy_policies(), make_simulator=None)
+    matchup = make_matchup(
+        make_system=lambda: Breaking(SCENARIO, lambda seed: True),
+        policies=toy_policies(),
+        make_simulator=None,
+    )
     with pytest.raises(InvalidInput, match="the edge node died"):
         compare(matchup, make_run(tmp_path))

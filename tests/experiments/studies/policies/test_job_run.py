@@ -45,8 +45,12 @@ OWN, FAST, ADAPTIVE = "greedy", "greedy, tau 1", "greedy, adaptive tau"
 
 def problem() -> tuple[Scenario, Profile]:
     """The congested scenario with a training job."""
-    evaluation = EvaluationConfig(seeds=SEEDS, num_requests=NUM_REQUESTS, max_repeats=0, keep_awake=False)
-    shipped = msgspec.structs.replace(make_scenario(), evaluation=evaluation, objective=Objective(loss_drop=WORTH))
+    evaluation = EvaluationConfig(
+        seeds=SEEDS, num_requests=NUM_REQUESTS, max_repeats=0, keep_awake=False
+    )
+    shipped = msgspec.structs.replace(
+        make_scenario(), evaluation=evaluation, objective=Objective(loss_drop=WORTH)
+    )
     return with_job(adapt_for_evaluation(shipped), make_profile(shipped), BESIDE)
 
 
@@ -56,7 +60,10 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     scenario, profile = problem()
     every = build_cost_model(profile, scenario)
     greedy = Greedy(every.restrict(build_action_set(every, samples=500).decisions))
-    rules = {FAST: make_fixed_tau(scenario.fit, 1), ADAPTIVE: msgspec.structs.replace(make_adaptive_tau(scenario.fit), phi=5e-5)}
+    rules = {
+        FAST: make_fixed_tau(scenario.fit, 1),
+        ADAPTIVE: msgspec.structs.replace(make_adaptive_tau(scenario.fit), phi=5e-5),
+    }
     policies: dict[str, EvaluatedPolicy] = {OWN: greedy} | {
         name: WithTau(name=name, policy=greedy, tau=rule) for name, rule in rules.items()
     }
@@ -65,9 +72,13 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
         policies=policies,
         rules=build_owner_rules(scenario, profile),
         make_system=lambda: EventSystem(scenario, profile, split="test"),
-        sources=RecordSources(num_examples=NUM_EXAMPLES, replayer=EventSystem(scenario, profile, split="test")),
+        sources=RecordSources(
+            num_examples=NUM_EXAMPLES, replayer=EventSystem(scenario, profile, split="test")
+        ),
     )
-    folder = create_run(tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned=OWN)
+    folder = create_run(
+        tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned=OWN
+    )
     return compare(matchup, folder), read_records(folder.records)
 
 
@@ -81,8 +92,15 @@ def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) ->
             episode = [record for record in records if (record.policy, record.seed) == (name, seed)]
             (report,) = {record.job for record in episode}
             assert report is not None
-            own = sum(cost for record in episode for term, cost in record.cost_terms.items() if term != TRAINING_TERM)
-            assert -policy.cost_by_seed[str(seed)] * NUM_REQUESTS == pytest.approx(WORTH * report.loss_drop - own)
+            own = sum(
+                cost
+                for record in episode
+                for term, cost in record.cost_terms.items()
+                if term != TRAINING_TERM
+            )
+            assert -policy.cost_by_seed[str(seed)] * NUM_REQUESTS == pytest.approx(
+                WORTH * report.loss_drop - own
+            )
         assert TRAINING_TERM in policy.cost_terms
 
 
@@ -101,7 +119,7 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
 
 @pytest.mark.long
 def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
-    """The best objective is first.  It is minus the mean cost of an episode."""
+    """The best objective is first. It is minus the mean cost of an episode."""
     summary, records = results
     grid = make_job_grid(summary)
     assert grid is not None
@@ -124,16 +142,29 @@ def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> N
 
 @pytest.mark.slow
 def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
-    """The rules that a controller applies change tau, in the compiled simulator as in the loop of live episodes."""
+    """The rules that a controller applies change tau, in the compiled simulator as in the loop of
+    live episodes.
+    """
     scenario, profile = problem()
     greedy = Greedy(build_action_set(build_cost_model(profile, scenario), samples=500))
-    rules = {"fixed": None, "decreasing": DecreasingTau(BESIDE.taus, 5, 2.1, 0.2), "threshold": ThresholdTau((1, 1, 5, 5), 1e5, 40.0)}
-    policies = {
-        name: [WithTau(name=name, policy=greedy, tau=make_decided_tau(scenario.fit, 20), rule=rule)] for name, rule in rules.items()
+    rules = {
+        "fixed": None,
+        "decreasing": DecreasingTau(BESIDE.taus, 5, 2.1, 0.2),
+        "threshold": ThresholdTau((1, 1, 5, 5), 1e5, 40.0),
     }
-    compiled, events = (simulate(scenario, profile, policies, SEEDS, greedy, event_driven=slow) for slow in (False, True))
+    policies = {
+        name: [WithTau(name=name, policy=greedy, tau=make_decided_tau(scenario.fit, 20), rule=rule)]
+        for name, rule in rules.items()
+    }
+    compiled, events = (
+        simulate(scenario, profile, policies, SEEDS, greedy, event_driven=slow)
+        for slow in (False, True)
+    )
     assert (compiled.simulator, events.simulator) == ("compiled", "event-driven")
-    of_job = [{name: one.mean(name_term_column(TRAINING_TERM)) for name, one in each.results.items()} for each in (compiled, events)]
+    of_job = [
+        {name: one.mean(name_term_column(TRAINING_TERM)) for name, one in each.results.items()}
+        for each in (compiled, events)
+    ]
     assert of_job[0] == pytest.approx(of_job[1], rel=0.02)
     assert all(each["fixed"] not in (each["decreasing"], each["threshold"]) for each in of_job)
 
@@ -153,10 +184,21 @@ def test_the_requests_of_a_compiled_episode_share_the_jobs_reward() -> None:
     scenario, profile = problem()
     every = build_cost_model(profile, scenario)
     greedy = Greedy(every.restrict(every.decisions[:1]))
-    sim = VectorSim(scenario, profile, len(SEEDS), split="test", decisions=greedy.decisions, pool_size=len(SEEDS))
+    sim = VectorSim(
+        scenario,
+        profile,
+        len(SEEDS),
+        split="test",
+        decisions=greedy.decisions,
+        pool_size=len(SEEDS),
+    )
     sim.reset(SEEDS)
     loss_drop = sum(sim.step(np.zeros(len(SEEDS), np.int64)).loss_drop for _ in range(NUM_REQUESTS))
-    shares = simulate(scenario, profile, {OWN: [greedy]}, SEEDS, greedy).results[OWN].columns[name_term_column(TRAINING_TERM)]
+    shares = (
+        simulate(scenario, profile, {OWN: [greedy]}, SEEDS, greedy)
+        .results[OWN]
+        .columns[name_term_column(TRAINING_TERM)]
+    )
     assert (loss_drop > 0).all()
     assert shares[0].sum(axis=1) == pytest.approx(-WORTH * loss_drop)
 
@@ -164,6 +206,10 @@ def test_the_requests_of_a_compiled_episode_share_the_jobs_reward() -> None:
 def test_a_system_without_a_job_has_no_rule_to_follow() -> None:
     """A rule for tau is refused if the system trains no job."""
     scenario, _ = problem()
-    policy = WithTau(name="edge-only, tau 1", policy=Fixed("edge-only", EDGE), tau=make_fixed_tau(scenario.fit, 1))
+    policy = WithTau(
+        name="edge-only, tau 1",
+        policy=Fixed("edge-only", EDGE),
+        tau=make_fixed_tau(scenario.fit, 1),
+    )
     with pytest.raises(InvalidInput, match="has no training job"):
         run_episode(QueueSystem(toy_scenario()), policy, seed=1)

@@ -15,7 +15,12 @@ from PIL import Image
 from drlctl.envs.objective import TERMS, Objective
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.page import as_html
-from drlctl.experiments.output.style import COLUMN_INCHES, PAGE_INCHES, PNG_DOTS_PER_INCH, write_figure
+from drlctl.experiments.output.style import (
+    COLUMN_INCHES,
+    PAGE_INCHES,
+    PNG_DOTS_PER_INCH,
+    write_figure,
+)
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
@@ -39,7 +44,8 @@ from tests.experiments.studies.policies.test_comparison import make_matchup, mak
 from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
 
 CURVE = b"".join(
-    b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"heuristic_cost":1.1,"is_best":true}\n' % point
+    b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"heuristic_cost":1.1,"is_best":true}\n'
+    % point
     for point in ((0, 2.0), (1000, 1.2), (2000, 1.0))
 )
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -79,7 +85,11 @@ class Page(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         """Remember tag and links."""
         self.tags.append(tag)
-        self.links += [value or "" for name, value in attrs if name in ("src", "srcset", "href", "action", "data")]
+        self.links += [
+            value or ""
+            for name, value in attrs
+            if name in ("src", "srcset", "href", "action", "data")
+        ]
         if tag not in ("meta", "img", "source", "br"):
             self.open.append(tag)
 
@@ -105,7 +115,9 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
     """PNG, PDF and SVG, one or two columns wide, with embedded fonts; the PNG is in the page."""
     names = {"timeline", "learning", "latency", "breakdown"}
-    assert {path.name for path in reported.plots.iterdir()} == {f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")}
+    assert {path.name for path in reported.plots.iterdir()} == {
+        f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")
+    }
     for name in names:
         inches = PAGE_INCHES if name == "timeline" else COLUMN_INCHES
         with Image.open(reported.plots / f"{name}.png") as image:
@@ -114,25 +126,55 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
         assert f"/MediaBox [ 0 0 {inches * 72:g} ".encode() in pdf
         assert b"/FontFile2" in pdf  # an embedded TrueType font
         assert b"/Type3" not in pdf
-        assert "<text" not in (reported.plots / f"{name}.svg").read_text()  # letters are outlines, which need no font
+        # Letters are outlines, which need no font.
+        assert "<text" not in (reported.plots / f"{name}.svg").read_text()
     assert Page(reported.report.read_text()).tags.count("img") == len(names)
 
 
 @pytest.mark.long
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
-    """The verdict and its chart come before the definition of the cost. The page names what is emulated, the command and the files."""
+    """The verdict and its chart come before the definition of the cost.
+
+    The page names what is emulated, the command and the files.
+    """
     text = reported.report.read_text()
-    definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing prediction"
-    assert text.index('class="headline"') < text.index("Timeline") < text.index("Learning curve") < text.index("Latency CDF")
+    definition = (
+        "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or"
+        " missing prediction"
+    )
+    assert (
+        text.index('class="headline"')
+        < text.index("Timeline")
+        < text.index("Learning curve")
+        < text.index("Latency CDF")
+    )
     assert text.index("Latency CDF") < text.index(definition) < text.index("<h2>All policies")
-    for words in ("EMULATED", "MODELLED", "drlctl evaluate toy", "1, 2, 3", "records.jsonl", "PNG, PDF and SVG", "Student"):
+    for words in (
+        "EMULATED",
+        "MODELLED",
+        "drlctl evaluate toy",
+        "1, 2, 3",
+        "records.jsonl",
+        "PNG, PDF and SVG",
+        "Student",
+    ):
         assert words in text
 
 
 def test_the_cost_is_defined_by_the_scenario() -> None:
     """Terms without a weight are left out; bytes are priced by the MB; every term has words."""
-    assert format_cost_definition(Objective(latency_per_s=0, miss=1.5, error=0, energy_per_joule=0, uplink_per_byte=2e-6, loss_drop=3)) == (
-        "1.5 for a missed deadline + 2 per MB sent by the device - 3 per unit by which the training loss falls"
+    assert format_cost_definition(
+        Objective(
+            latency_per_s=0,
+            miss=1.5,
+            error=0,
+            energy_per_joule=0,
+            uplink_per_byte=2e-6,
+            loss_drop=3,
+        )
+    ) == (
+        "1.5 for a missed deadline + 2 per MB sent by the device - 3 per unit by which the"
+        " training loss falls"
     )
     every = format_cost_definition(Objective(**dict.fromkeys(Objective.__struct_fields__, 1.0)))
     assert "per unit of" not in every
@@ -153,17 +195,23 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
 @pytest.mark.long
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
-    timeline, *_ = make_run_plots(reported, load_summary(reported.summary), None, read_records(reported.records))
+    timeline, *_ = make_run_plots(
+        reported, load_summary(reported.summary), None, read_records(reported.records)
+    )
     write_figure(tmp_path / "timeline", timeline.draw)
     for kind in ("png", "pdf", "svg"):
-        assert (tmp_path / f"timeline.{kind}").read_bytes() == (reported.plots / f"timeline.{kind}").read_bytes()
+        assert (tmp_path / f"timeline.{kind}").read_bytes() == (
+            reported.plots / f"timeline.{kind}"
+        ).read_bytes()
 
 
 def hostile_summary() -> tuple[Summary, list[Record]]:
     """Names that are markup or mathematics."""
     groups = [three_seeds("learned", NOISE), three_seeds('<img src=x onerror="alert(1)">$', NOISE)]
     summary = summary_of(*groups)
-    hostile = msgspec.structs.replace(summary, scenario="<script>", description='"><b>', command="x && <y>", emulation=("<i>$x$",))
+    hostile = msgspec.structs.replace(
+        summary, scenario="<script>", description='"><b>', command="x && <y>", emulation=("<i>$x$",)
+    )
     return hostile, [record for group in groups for record in group]
 
 
@@ -179,15 +227,21 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
     assert "<script>" not in text
     assert "<img src=x" not in text
     for plot in make_plots(data):
-        write_figure(tmp_path / plot.name, plot.draw)  # a `$` in a name is no mathematics: it must not raise
+        # A `$` in a name is no mathematics: it must not raise.
+        write_figure(tmp_path / plot.name, plot.draw)
 
 
 @pytest.mark.slow
 def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
     """Nothing answered, nobody decided, one policy, no replay: fewer images, no crash."""
-    records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
+    records = [
+        make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0)
+        for index in range(5)
+    ]
     data = make_data(records)
-    drawn = {plot.name for plot in make_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}
+    drawn = {
+        plot.name for plot in make_plots(data) if write_figure(tmp_path / plot.name, plot.draw)
+    }
     assert drawn == {"timeline", "latency"}
 
 
@@ -197,10 +251,39 @@ def test_timeline_and_cdf_show_each_request_where_it_belongs() -> None:
     local = Decision(model="m", variant="fp32", cuts=(3, 3), exit=0)
     data = make_data(
         [
-            make_record(seed=4, request_id=0, arrival_s=1.0, latency_s=0.1, decision=split, placement="device+edge"),
-            make_record(seed=4, request_id=1, arrival_s=2.0, latency_s=0.9, decision=local, placement="device"),
-            make_record(seed=4, request_id=2, arrival_s=3.0, latency_s=0.1, decision=local, placement="device", device=1),
-            make_record(seed=5, request_id=0, arrival_s=4.0, latency_s=0.1, decision=local, placement="device"),
+            make_record(
+                seed=4,
+                request_id=0,
+                arrival_s=1.0,
+                latency_s=0.1,
+                decision=split,
+                placement="device+edge",
+            ),
+            make_record(
+                seed=4,
+                request_id=1,
+                arrival_s=2.0,
+                latency_s=0.9,
+                decision=local,
+                placement="device",
+            ),
+            make_record(
+                seed=4,
+                request_id=2,
+                arrival_s=3.0,
+                latency_s=0.1,
+                decision=local,
+                placement="device",
+                device=1,
+            ),
+            make_record(
+                seed=5,
+                request_id=0,
+                arrival_s=4.0,
+                latency_s=0.1,
+                decision=local,
+                placement="device",
+            ),
         ]
     )
     _, bandwidth, *panels, latency = draw_timeline(data).axes
@@ -209,19 +292,45 @@ def test_timeline_and_cdf_show_each_request_where_it_belongs() -> None:
         for axes in panels
         for label, row in zip(axes.get_yticklabels(), axes.collections, strict=True)
     }
-    assert ticks == {"device only": [2], "device+edge at 3": [1], "0": [2], "2": [1], "fp32": [2], "int8": [1], "5": [1]}
-    assert {line.get_marker(): line.get_xydata().tolist() for line in latency.lines[:2]} == {".": [[1, 100]], "x": [[2, 900]]}
+    assert ticks == {
+        "device only": [2],
+        "device+edge at 3": [1],
+        "0": [2],
+        "2": [1],
+        "fp32": [2],
+        "int8": [1],
+        "5": [1],
+    }
+    assert {line.get_marker(): line.get_xydata().tolist() for line in latency.lines[:2]} == {
+        ".": [[1, 100]],
+        "x": [[2, 900]],
+    }
     rates = draw_trace(data.scenario.topology.uplink.rate, 4, "uplink", "up")
     assert bandwidth.lines[0].get_ydata()[0] == pytest.approx(8e-6 * rates[0])
     assert draw_latency_cdf(data).axes[0].lines[0].get_xydata()[-1].tolist() == [100, 75]
 
 
 def test_policies_look_different_and_always_the_same() -> None:
-    """Eight policies and three strangers: eleven looks, and one colour per policy whoever else plays."""
-    names = ["device-only", "edge-only", "cloud-only", "random", "neurosurgeon", "edgent", "greedy", "mine", "yours", "theirs"]
+    """Eight policies and three strangers: eleven looks, and one colour per policy whoever else
+    plays.
+    """
+    names = [
+        "device-only",
+        "edge-only",
+        "cloud-only",
+        "random",
+        "neurosurgeon",
+        "edgent",
+        "greedy",
+        "mine",
+        "yours",
+        "theirs",
+    ]
     groups = [three_seeds(name, NOISE[:4]) for name in ["learned", *names]]
     data = make_data(*groups)
-    looks = {name: (choose_colour(data, name), choose_dash(data, name)) for name in ["learned", *names]}
+    looks = {
+        name: (choose_colour(data, name), choose_dash(data, name)) for name in ["learned", *names]
+    }
     assert len({shade for shade, _ in looks.values()}) == 11
     fewer = make_data(groups[0], groups[6])
     assert (choose_colour(fewer, "edgent"), choose_dash(fewer, "edgent")) == looks["edgent"]
@@ -236,7 +345,13 @@ def test_without_matplotlib_the_extra_is_named() -> None:
         "try:\n    import drlctl.experiments.studies.policies.figures\n"
         "except MissingExtra as exc:\n    print(exc)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        cwd=Path(__file__).parents[4],
+        check=True,
+    )
     assert "needs the extra report" in done.stdout
 
 
@@ -244,10 +359,17 @@ def test_without_matplotlib_the_extra_is_named() -> None:
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (
-        "import sys\nimport drlctl.experiments.studies.policies.comparison, drlctl.experiments.studies.policies.report\n"
-        "print({'matplotlib', 'torch', 'stable_baselines3'} & set(sys.modules))"
+        "import sys\nimport drlctl.experiments.studies.policies.comparison,"
+        " drlctl.experiments.studies.policies.report\nprint({'matplotlib', 'torch',"
+        " 'stable_baselines3'} & set(sys.modules))"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, cwd=Path(__file__).parents[4], check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        cwd=Path(__file__).parents[4],
+        check=True,
+    )
     assert done.stdout.strip() == "set()"
 
 

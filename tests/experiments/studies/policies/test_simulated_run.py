@@ -26,7 +26,9 @@ SEEDS = (1001, 1002)
 def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Record]]:
     """A run of all heuristics on the congested scenario, with the simulator in place of live nodes."""
     shipped = make_scenario()
-    scenario = adapt_for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=30)))
+    scenario = adapt_for_evaluation(
+        msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=30))
+    )
     profile = make_profile(scenario)
     every = build_cost_model(profile, scenario)
     action_set = every.restrict(build_action_set(every, samples=500).decisions)
@@ -45,7 +47,9 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
             replayer=EventSystem(scenario, profile, split="test"),
         ),
     )
-    folder = create_run(tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned="greedy")
+    folder = create_run(
+        tmp_path_factory.mktemp("runs"), scenario, command=["x"], seeds=SEEDS, learned="greedy"
+    )
     return compare(matchup, folder), read_records(folder.records)
 
 
@@ -66,19 +70,32 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
     """Every heuristic has a record of every request, with placement and prediction."""
     summary, records = results
     assert summary.failures == ()
-    assert {name: policy.requests for name, policy in summary.policies.items()} == dict.fromkeys(HEURISTICS, 60)
+    assert {name: policy.requests for name, policy in summary.policies.items()} == dict.fromkeys(
+        HEURISTICS, 60
+    )
     decided = [record for record in records if record.decision is not None]
     assert len(decided) > 0.9 * len(records)
     assert all(record.placement for record in decided)
     assert all(record.example is not None for record in decided)
-    assert all(record.predicted_latency_s is not None for record in decided if record.decided_by != "fallback")
+    assert all(
+        record.predicted_latency_s is not None
+        for record in decided
+        if record.decided_by != "fallback"
+    )
 
 
 @pytest.mark.long
 def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Record]]) -> None:
-    """The static heuristics choose only their own tier.  The device may compute what that refuses."""
+    """The static heuristics choose only their own tier.
+
+    The device may compute what that refuses.
+    """
     for tier in ("device", "edge", "cloud"):
-        decided = [record for record in results[1] if record.policy == f"{tier}-only" and record.decided_by != "fallback"]
+        decided = [
+            record
+            for record in results[1]
+            if record.policy == f"{tier}-only" and record.decided_by != "fallback"
+        ]
         assert {record.placement for record in decided} == {tier}
 
 

@@ -22,7 +22,14 @@ from drlctl.runtime.storage.files import encode_json, write_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.scenarios import DEVICE, EDGE, toy_scenario
 
-INFO = RunInfo(name="r", command="drlctl evaluate toy", seed=1, seeds=(1, 2, 3), created_at="2026-01-01T00:00:00+00:00", versions={})
+INFO = RunInfo(
+    name="r",
+    command="drlctl evaluate toy",
+    seed=1,
+    seeds=(1, 2, 3),
+    created_at="2026-01-01T00:00:00+00:00",
+    versions={},
+)
 POLICY_KEYS = {
     "requests", "failed", "cost_mean", "cost_ci95", "latency_p50_s", "latency_p95_s", "miss_fraction", "accuracy",
     "energy_joules_mean", "uplink_bytes_mean", "decision_p50_s",
@@ -32,19 +39,26 @@ POLICY_KEYS = {
 def three_seeds(policy: str, costs: list[float], **changes: object) -> list[Record]:
     """Records with the same costs for each of three seeds."""
     return [
-        make_record(policy=policy, seed=seed, request_id=index, arrival_s=0.1 * index, cost=cost, **changes)
+        make_record(
+            policy=policy, seed=seed, request_id=index, arrival_s=0.1 * index, cost=cost, **changes
+        )
         for seed in (1, 2, 3)
         for index, cost in enumerate(costs)
     ]
 
 
 def summary_of(
-    *groups: list[Record], learned: str | None = "learned", reference: str | None = None, failures: tuple[EpisodeFailure, ...] = ()
+    *groups: list[Record],
+    learned: str | None = "learned",
+    reference: str | None = None,
+    failures: tuple[EpisodeFailure, ...] = (),
 ) -> Summary:
     """The summary of these records."""
     records = [record for group in groups for record in group]
     info = msgspec.structs.replace(INFO, learned=learned, reference=reference)
-    return summarise(info, toy_scenario(), tabulate_arms(records), records=records, failures=failures)
+    return summarise(
+        info, toy_scenario(), tabulate_arms(records), records=records, failures=failures
+    )
 
 
 NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
@@ -56,33 +70,68 @@ def test_figures_by_hand() -> None:
     home = {"decision": DEVICE, "placement": "device", "exit": 0}
     edge = {"decision": EDGE, "placement": "edge", "exit": 2}
     records = [
-        make_record(request_id=0, latency_s=0.1, cost=1.0, energy_joules=0.2, link_bytes=(100, 40), **home),
-        make_record(request_id=1, latency_s=0.2, cost=2.0, correct=False, leakage=1.0, decision_s=0.004, **edge),
-        make_record(request_id=2, latency_s=0.4, cost=3.0, down_bytes=(8, 0), decision_s=0.002, decided_by="fallback", **edge),
-        make_record(request_id=3, latency_s=0.01, status="overload", correct=None, cost=4.0, decision=None),
+        make_record(
+            request_id=0, latency_s=0.1, cost=1.0, energy_joules=0.2, link_bytes=(100, 40), **home
+        ),
+        make_record(
+            request_id=1,
+            latency_s=0.2,
+            cost=2.0,
+            correct=False,
+            leakage=1.0,
+            decision_s=0.004,
+            **edge,
+        ),
+        make_record(
+            request_id=2,
+            latency_s=0.4,
+            cost=3.0,
+            down_bytes=(8, 0),
+            decision_s=0.002,
+            decided_by="fallback",
+            **edge,
+        ),
+        make_record(
+            request_id=3, latency_s=0.01, status="overload", correct=None, cost=4.0, decision=None
+        ),
     ]
     policy = summary_of(records, learned=None).policies["edge-only"]
-    assert (policy.requests, policy.failed, policy.cost_mean, policy.miss_fraction) == (4, 1, 2.5, 0.5)
+    assert (policy.requests, policy.failed, policy.cost_mean, policy.miss_fraction) == (
+        4,
+        1,
+        2.5,
+        0.5,
+    )
     assert policy.accuracy == 0.5
     assert policy.energy_joules_mean == pytest.approx(0.05)
     assert policy.uplink_bytes_mean == 25
     assert (policy.wan_bytes_mean, policy.downlink_bytes_mean, policy.leakage_mean) == (10, 2, 0.25)
     assert policy.exits == pytest.approx({"0": 1 / 3, "2": 2 / 3})
-    assert policy.latency_p50_s == pytest.approx(0.2)  # 0.1, 0.2 and two misses, whose deadline does not count
+
+    # 0.1, 0.2 and two misses, whose deadline does not count.
+    assert policy.latency_p50_s == pytest.approx(0.2)
     assert policy.latency_p95_s is None
     assert policy.decision_p50_s == pytest.approx(0.003)
     assert policy.thinking_p50_s is None
     assert policy.statuses == {"ok": 3, "overload": 1}
     assert policy.fallbacks == 1
-    assert [(share.placement, share.fraction) for share in policy.decisions] == [("edge", 2 / 3), ("device", 1 / 3)]
+    assert [(share.placement, share.fraction) for share in policy.decisions] == [
+        ("edge", 2 / 3),
+        ("device", 1 / 3),
+    ]
     assert policy.cost_ci95[0] < 2.5 < policy.cost_ci95[1]
 
 
 def test_promised_keys() -> None:
     """summary.json has all documented keys."""
-    data = msgspec.json.decode(encode_json(summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))))
+    data = msgspec.json.decode(
+        encode_json(summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER)))
+    )
     assert {"scenario", "policies", "sim_to_live", "versions", "seed", "command"} <= data.keys()
-    assert all(data["policies"].keys() == {"learned", "greedy"} and policy.keys() >= POLICY_KEYS for policy in data["policies"].values())
+    assert all(
+        data["policies"].keys() == {"learned", "greedy"} and policy.keys() >= POLICY_KEYS
+        for policy in data["policies"].values()
+    )
 
 
 def test_saved_is_loaded(tmp_path: Path) -> None:
@@ -90,7 +139,12 @@ def test_saved_is_loaded(tmp_path: Path) -> None:
     summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
     write_json(tmp_path / "summary.json", summary)
     assert load_summary(tmp_path / "summary.json") == summary
-    for bad in (b"{}", b"\xff", b'{"schema": 1', encode_json(msgspec.structs.replace(summary, schema=9))):
+    for bad in (
+        b"{}",
+        b"\xff",
+        b'{"schema": 1',
+        encode_json(msgspec.structs.replace(summary, schema=9)),
+    ):
         (tmp_path / "summary.json").write_bytes(bad)
         with pytest.raises(InvalidInput, match=r"summary\.json"):
             load_summary(tmp_path / "summary.json")
@@ -108,7 +162,11 @@ def test_the_breakdown_is_complete() -> None:
 
 def test_a_win_is_paired_and_signed() -> None:
     """A constant paired difference has an interval of length 0, relative to the heuristic's cost."""
-    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), three_seeds("random", [9.0] * 40))
+    summary = summary_of(
+        three_seeds("learned", NOISE),
+        three_seeds("greedy", DEARER),
+        three_seeds("random", [9.0] * 40),
+    )
     comparison = summary.comparison
     assert comparison is not None
     assert comparison.reference == "greedy"
@@ -117,20 +175,30 @@ def test_a_win_is_paired_and_signed() -> None:
     assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
     assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
     assert list(summary.policies) == ["learned", "greedy", "random"]
-    assert write_headline(summary).startswith("learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
+    assert write_headline(summary).startswith(
+        "learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%)."
+    )
 
 
 def test_a_loss_is_called_one() -> None:
     """If the learned policy costs more, the headline says so."""
-    headline = write_headline(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
+    headline = write_headline(
+        summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE))
+    )
     assert "loses to the best baseline, greedy" in headline
     assert "cost +19.0%" in headline
 
 
 def test_a_win_over_the_simulators_choice_hides_no_loss() -> None:
-    records = [*three_seeds("learned", DEARER), *three_seeds("greedy", [2 * cost for cost in NOISE]), *three_seeds("edge-only", NOISE)]
+    records = [
+        *three_seeds("learned", DEARER),
+        *three_seeds("greedy", [2 * cost for cost in NOISE]),
+        *three_seeds("edge-only", NOISE),
+    ]
     info = msgspec.structs.replace(INFO, learned="learned", best_heuristic="greedy")
-    headline = write_headline(summarise(info, toy_scenario(), tabulate_arms(records), records=records))
+    headline = write_headline(
+        summarise(info, toy_scenario(), tabulate_arms(records), records=records)
+    )
     assert headline.startswith("learned beats the simulator's best baseline, greedy")
     assert "It loses to edge-only, the best in this run: cost +19.0%" in headline
 
@@ -139,7 +207,10 @@ def test_noise_is_not_called_a_win() -> None:
     """If the interval contains 0, the headline names no winner."""
     luck = np.random.default_rng(0).normal(size=40)
     lucky = three_seeds("learned", (np.array(NOISE) - 0.02).tolist())
-    lucky = [msgspec.structs.replace(record, cost=record.cost - 0.1 * luck[record.seed]) for record in lucky]
+    lucky = [
+        msgspec.structs.replace(record, cost=record.cost - 0.1 * luck[record.seed])
+        for record in lucky
+    ]
     summary = summary_of(lucky, three_seeds("greedy", NOISE))
     assert summary.comparison is not None
     assert summary.comparison.difference.absolute.mean < 0
@@ -162,7 +233,10 @@ def test_one_episode_of_a_job_decides_nothing() -> None:
 
 def test_the_headline_has_the_share_of_equal_decisions() -> None:
     """The headline has the share of requests with the same decision."""
-    learned_records = [make_record(policy="learned", request_id=index, decision=EDGE, cost=1.0 + index) for index in range(4)]
+    learned_records = [
+        make_record(policy="learned", request_id=index, decision=EDGE, cost=1.0 + index)
+        for index in range(4)
+    ]
     other_records = [
         make_record(policy="greedy", request_id=index, decision=decision, cost=4.0 - index)
         for index, decision in enumerate((EDGE, DEVICE, EDGE, DEVICE))
@@ -176,7 +250,10 @@ def test_the_headline_has_the_share_of_equal_decisions() -> None:
 def test_a_tau_makes_no_other_decision() -> None:
     """Decisions that differ only in tau count as the same."""
     with_tau = msgspec.structs.replace(EDGE, tau=5)
-    summary = summary_of(three_seeds("learned", NOISE, decision=with_tau), three_seeds("greedy", DEARER, decision=EDGE))
+    summary = summary_of(
+        three_seeds("learned", NOISE, decision=with_tau),
+        three_seeds("greedy", DEARER, decision=EDGE),
+    )
     assert summary.comparison is not None
     assert summary.comparison.alike_fraction == 1.0
 
@@ -185,7 +262,9 @@ def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
     """A heuristic without results on all seeds cannot be the best one, and a caveat names it."""
     easy = [record for record in three_seeds("edgent", [0.1] * 40) if record.seed == 1]
     failure = EpisodeFailure(policy="edgent", seed=2, error="SystemFailure: died")
-    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,))
+    summary = summary_of(
+        three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,)
+    )
     assert summary.comparison is not None
     assert summary.comparison.reference == "greedy"
     caveats = " / ".join(list_caveats(summary))
@@ -203,9 +282,18 @@ def test_emulation_is_said_aloud() -> None:
 @pytest.mark.parametrize(("steal", "is_named"), [(0.25, True), (0.01, False), (None, False)])
 def test_steal_time_is_a_caveat(steal: float | None, is_named: bool) -> None:
     """A caveat names policies with much steal time."""
-    summary = summary_of(three_seeds("learned", NOISE, host_steal=0.0), three_seeds("greedy", DEARER, host_steal=steal))
+    summary = summary_of(
+        three_seeds("learned", NOISE, host_steal=0.0),
+        three_seeds("greedy", DEARER, host_steal=steal),
+    )
     assert summary.policies["greedy"].host_steal_max == steal
-    assert any("25%" in line and "greedy" in line and "learned" not in line for line in list_caveats(summary)) is is_named
+    assert (
+        any(
+            "25%" in line and "greedy" in line and "learned" not in line
+            for line in list_caveats(summary)
+        )
+        is is_named
+    )
 
 
 def test_repeated_episodes_are_counted_and_said() -> None:
@@ -222,13 +310,18 @@ def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     for used, left_out in ((scenario, 0), (lossy, 1)):
         summary = summarise(INFO, used, tabulate_arms(records))
         assert len(summary.not_modelled) == left_out
-        assert sum("not modelled by the simulator: codecs" in line for line in list_caveats(summary)) == left_out
+        assert (
+            sum("not modelled by the simulator: codecs" in line for line in list_caveats(summary))
+            == left_out
+        )
 
 
 @pytest.mark.parametrize("learned", [None, "learned"])
 def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
     """Without results of the learned policy, the summary compares the heuristics."""
-    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned)
+    summary = summary_of(
+        three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned
+    )
     assert summary.comparison is None
     assert summary.learned is None
     assert write_headline(summary).startswith("greedy is cheapest")
@@ -244,13 +337,23 @@ def test_without_common_requests_nothing_is_paired() -> None:
 def test_no_records_no_summary() -> None:
     """Without records, the error has the episodes' failures."""
     with pytest.raises(InvalidInput, match="SystemFailure: died"):
-        summarise(INFO, toy_scenario(), {}, failures=[EpisodeFailure(policy="a", seed=1, error="SystemFailure: died")])
+        summarise(
+            INFO,
+            toy_scenario(),
+            {},
+            failures=[EpisodeFailure(policy="a", seed=1, error="SystemFailure: died")],
+        )
 
 
 @pytest.mark.parametrize(("reference", "sign"), [("greedy", 1), (None, -1)])
 def test_a_difference_is_the_row_against_the_reference(reference: str | None, sign: int) -> None:
-    """That also holds if the reference is the learned policy, which is the default.  The reference has no difference."""
-    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("learned", DEARER), reference=reference)
+    """That also holds if the reference is the learned policy, which is the default.
+
+    The reference has no difference.
+    """
+    summary = summary_of(
+        three_seeds("greedy", NOISE), three_seeds("learned", DEARER), reference=reference
+    )
     assert summary.reference == (reference or "learned")
     differences = {name: policy.difference for name, policy in summary.policies.items()}
     assert differences.pop(summary.reference) is None
@@ -267,11 +370,19 @@ def test_neither_the_bound_nor_a_fixed_tau_is_the_best_heuristic() -> None:
     assert comparison.reference == "greedy"
 
 
-@pytest.mark.parametrize(("num_fallbacks", "is_reported"), [(0, False), (1, False), (2, True), (39, True)])
-def test_a_policy_that_the_fallback_replaced_is_reported(num_fallbacks: int, is_reported: bool) -> None:
+@pytest.mark.parametrize(
+    ("num_fallbacks", "is_reported"), [(0, False), (1, False), (2, True), (39, True)]
+)
+def test_a_policy_that_the_fallback_replaced_is_reported(
+    num_fallbacks: int, is_reported: bool
+) -> None:
     """From more than 1 % on, a sentence has the share and what helps."""
     records = [
-        make_record(policy="edgent", request_id=index, decided_by="fallback" if index < num_fallbacks else "controller")
+        make_record(
+            policy="edgent",
+            request_id=index,
+            decided_by="fallback" if index < num_fallbacks else "controller",
+        )
         for index in range(120)
     ]
     caveats = [line for line in list_caveats(summary_of(records)) if "the fallback decided" in line]

@@ -26,7 +26,9 @@ def printed(summary: Summary) -> str:
 
 
 @pytest.mark.parametrize("columns", [80, 120])
-def test_the_table_fits_and_begins_with_the_cost(columns: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_table_fits_and_begins_with_the_cost(
+    columns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Cheapest policy first, what is emulated above, the conclusion below."""
     monkeypatch.setenv("COLUMNS", str(columns))
     text = printed(SUMMARY)
@@ -44,7 +46,9 @@ def test_the_table_fits_and_begins_with_the_cost(columns: int, monkeypatch: pyte
 
 def test_unknown_figures_are_not_shown_as_0() -> None:
     """Their cells are empty, and a column of such cells is left out."""
-    grid = make_policies_grid(summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", DEARER)))
+    grid = make_policies_grid(
+        summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", DEARER))
+    )
     assert grid.get_column(grid.header.index("accuracy")) == ["", "100.0%"]
     assert {"decide us", "difference"}.isdisjoint(grid.header)
     assert grid.emphasised is None
@@ -52,21 +56,32 @@ def test_unknown_figures_are_not_shown_as_0() -> None:
 
 def test_the_difference_to_a_reference_is_explained() -> None:
     """Each row has its cost minus the reference's, whose own cell is empty."""
-    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), reference="greedy")
+    summary = summary_of(
+        three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), reference="greedy"
+    )
     grid = make_policies_grid(summary)
     assert grid.get_column(grid.header.index("difference")) == ["", "+19.0%"]
-    assert "difference: cost of the policy in the row compared with that of greedy" in printed(summary)
+    assert "difference: cost of the policy in the row compared with that of greedy" in printed(
+        summary
+    )
 
 
 def test_a_site_that_loses_is_told_what_it_pays_more() -> None:
     """The same two arms in both roles."""
     cheap, dear = (
-        describe_gains(summary_of(three_seeds("learned", own), three_seeds("device-only", other)))[0]
+        describe_gains(summary_of(three_seeds("learned", own), three_seeds("device-only", other)))[
+            0
+        ]
         for own, other in ((NOISE, DEARER), (DEARER, NOISE))
     )
     saved = float(re.search(r"learned saves ([\d.]+)% of the cost", cheap)[1])
     more, low, high = map(
-        float, re.search(r"learned costs ([\d.]+)% more \(95 % interval ([\d.]+)% to ([\d.]+)%\), which is a LOSS", dear).groups()
+        float,
+        re.search(
+            r"learned costs ([\d.]+)% more \(95 % interval ([\d.]+)% to ([\d.]+)%\), which is a"
+            r" LOSS",
+            dear,
+        ).groups(),
     )
     assert (100 - saved) * (100 + more) == pytest.approx(100 * 100, rel=0.002)
     assert low <= more <= high

@@ -19,15 +19,26 @@ from tests.experiments.studies.policies.test_summarise import NOISE, summary_of,
 def test_the_tables_fit_a_screen_and_the_conditions_follow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     learned = three_seeds("learned", NOISE)
-    learned[:3] = [msgspec.structs.replace(record, latency_s=2.0, correct=False) for record in learned[:3]]
+    learned[:3] = [
+        msgspec.structs.replace(record, latency_s=2.0, correct=False) for record in learned[:3]
+    ]
     baseline = three_seeds("neurosurgeon-extended", [2 * cost for cost in NOISE])
-    gap = compare_sim_to_live(learned, tabulate_arms(three_seeds("learned", [0.9 * cost for cost in NOISE])))
+    gap = compare_sim_to_live(
+        learned, tabulate_arms(three_seeds("learned", [0.9 * cost for cost in NOISE]))
+    )
     live = summary_of(learned, failures=(EpisodeFailure(policy="greedy", seed=4, error="died"),))
-    blocks = make_verdict_blocks(summary_of(learned, baseline), msgspec.structs.replace(live, sim_to_live=gap))
+    blocks = make_verdict_blocks(
+        summary_of(learned, baseline), msgspec.structs.replace(live, sim_to_live=gap)
+    )
     stream = io.StringIO()
     print_report(Report("", [Section("", blocks)]), stream)
     text = " ".join(stream.getvalue().split())
-    assert text.count("on time p50 ms p99 ms accuracy kB sent cost learned 97.5% 100 >SLO 97.5% 0 1.050") == 2
+    assert (
+        text.count(
+            "on time p50 ms p99 ms accuracy kB sent cost learned 97.5% 100 >SLO 97.5% 0 1.050"
+        )
+        == 2
+    )
     assert "live cost: -10%" in text
     assert "neurosurgeon-extended 100.0% 100 100 100.0%" in text
     assert live.policies["learned"].latency_p99_s is None

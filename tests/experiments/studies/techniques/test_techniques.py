@@ -12,8 +12,16 @@ from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.studies.techniques.effects import compute_change, compute_effects, measure_setting
-from drlctl.experiments.studies.techniques.report import describe_failures, make_effect_grid, make_technique_report
+from drlctl.experiments.studies.techniques.effects import (
+    compute_change,
+    compute_effects,
+    measure_setting,
+)
+from drlctl.experiments.studies.techniques.report import (
+    describe_failures,
+    make_effect_grid,
+    make_technique_report,
+)
 from drlctl.experiments.studies.techniques.trials import (
     Technique,
     make_all_techniques,
@@ -23,7 +31,13 @@ from drlctl.experiments.studies.techniques.trials import (
 )
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
-from tests.envs.profiles import make_fixed_scenario, make_profile, make_rich_profile, with_cascade, with_techniques
+from tests.envs.profiles import (
+    make_fixed_scenario,
+    make_profile,
+    make_rich_profile,
+    with_cascade,
+    with_techniques,
+)
 from tests.experiments.results.test_records import make_record
 
 
@@ -35,13 +49,30 @@ def cost_model() -> CostModel:
 
 def test_each_technique_differs_by_itself_alone(cost_model: CostModel) -> None:
     """The decisions for off and on differ only in the technique's field."""
-    shown = {technique.name: technique for technique in make_decision_techniques(make_fixed_scenario(), cost_model)}
-    assert set(shown) == {"partition", "early exit", "confidence exits", "variant int8", "codec int8+zstd", "codec identity+lz4"}
+    shown = {
+        technique.name: technique
+        for technique in make_decision_techniques(make_fixed_scenario(), cost_model)
+    }
+    assert set(shown) == {
+        "partition",
+        "early exit",
+        "confidence exits",
+        "variant int8",
+        "codec int8+zstd",
+        "codec identity+lz4",
+    }
     for technique in shown.values():
         assert {technique.off.decision, technique.on.decision} <= set(cost_model.decisions)
         assert technique.off.scenario == technique.on.scenario
-    for name, field in (("confidence exits", "early_exit"), ("variant int8", "variant"), ("codec int8+zstd", "codec")):
-        off, on = (msgspec.structs.asdict(trial.decision) for trial in (shown[name].off, shown[name].on))
+
+    for name, field in (
+        ("confidence exits", "early_exit"),
+        ("variant int8", "variant"),
+        ("codec int8+zstd", "codec"),
+    ):
+        off, on = (
+            msgspec.structs.asdict(trial.decision) for trial in (shown[name].off, shown[name].on)
+        )
         assert {key for key in off if off[key] != on[key]} == {field}
 
 
@@ -54,15 +85,26 @@ def test_a_node_s_technique_changes_one_tier_alone(cost_model: CostModel) -> Non
         changed = [tier for tier in TIERS if off.topology.tier(tier) != on.topology.tier(tier)]
         assert len(changed) == 1
         assert off.topology.strip_reuse() == on.topology.strip_reuse() == off.topology
+
     cascades = list_cascades(with_cascade(make_rich_profile()))
-    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model, cascades)}) == 14
+    assert (
+        len(
+            {
+                technique.name
+                for technique in make_all_techniques(make_fixed_scenario(), cost_model, cascades)
+            }
+        )
+        == 14
+    )
 
 
 def test_what_a_model_cannot_do_is_not_shown() -> None:
     """Techniques that the model lacks are left out."""
     names = {
         technique.name
-        for technique in make_decision_techniques(make_fixed_scenario(), build_cost_model(make_profile(), make_fixed_scenario()))
+        for technique in make_decision_techniques(
+            make_fixed_scenario(), build_cost_model(make_profile(), make_fixed_scenario())
+        )
     }
     assert names == {"partition", "early exit", "variant int8"}
 
@@ -99,7 +141,8 @@ def test_the_table_has_two_rows_for_each(cost_model: CostModel) -> None:
     """The table has a row for off and one for on, with their decisions."""
     technique = make_decision_techniques(make_fixed_scenario(), cost_model)[0]
     records = [
-        make_record(policy=name, breakdown=Breakdown(compute_s=(0.1, 0, 0)), memory_bytes=(1, 0, 0)) for name in technique.policy_names
+        make_record(policy=name, breakdown=Breakdown(compute_s=(0.1, 0, 0)), memory_bytes=(1, 0, 0))
+        for name in technique.policy_names
     ]
     grid = make_effect_grid(compute_effects([technique], records))
     assert {len(row) for row in grid.rows} == {len(grid.header)}
@@ -138,18 +181,35 @@ def test_a_lost_episode_takes_its_block_from_both_settings(cost_model: CostModel
 
 def test_shared_edges_have_background_load(cost_model: CostModel) -> None:
     """Techniques for shared edges run with the same background load, off and on."""
-    shown = {technique.name: technique for technique in make_sharing_techniques(make_fixed_scenario(), cost_model)}
+    shown = {
+        technique.name: technique
+        for technique in make_sharing_techniques(make_fixed_scenario(), cost_model)
+    }
     assert set(shown) == {"dynamic batching", "multi-tenancy", "routes"}
     for technique in shown.values():
         off, on = technique.off.scenario, technique.on.scenario
-        assert (off.background, off.workload, technique.off.decision) == (on.background, on.workload, technique.on.decision)
+        assert (off.background, off.workload, technique.off.decision) == (
+            on.background,
+            on.workload,
+            technique.on.decision,
+        )
         assert not list_event_driven_features(off)
         assert on.topology != off.topology
-        assert msgspec.structs.replace(on.topology, edge=off.topology.edge, routing=off.topology.routing) == off.topology
+        assert (
+            msgspec.structs.replace(
+                on.topology, edge=off.topology.edge, routing=off.topology.routing
+            )
+            == off.topology
+        )
+
     routes = shown["routes"]
-    assert [trial.scenario.topology.list_servers("device", 0) for trial in (routes.off, routes.on)] == [("edge",), ("edge", "edge-1")]
+    assert [
+        trial.scenario.topology.list_servers("device", 0) for trial in (routes.off, routes.on)
+    ] == [("edge",), ("edge", "edge-1")]
     flood = shown["multi-tenancy"].on.scenario
-    assert flood.background.tenant in {tenant.name for tenant in flood.topology.edge.tenancy.tenants}
+    assert flood.background.tenant in {
+        tenant.name for tenant in flood.topology.edge.tenancy.tenants
+    }
     job_s = cost_model.mean("edge_s")[cost_model.find(shown["multi-tenancy"].on.decision)]
     assert flood.background.rate_per_s * job_s == pytest.approx(1.5)
 
@@ -157,7 +217,14 @@ def test_shared_edges_have_background_load(cost_model: CostModel) -> None:
 def test_changes_by_hand() -> None:
     """Changes of latency, accuracy, energy and bytes have hand-computed values."""
     off = [
-        make_record(request_id=index, latency_s=0.1, correct=True, energy_joules=0.2, link_bytes=(80, 20), status="ok")
+        make_record(
+            request_id=index,
+            latency_s=0.1,
+            correct=True,
+            energy_joules=0.2,
+            link_bytes=(80, 20),
+            status="ok",
+        )
         for index in range(8)
     ]
     on = [
@@ -177,7 +244,10 @@ def test_changes_by_hand() -> None:
 
 def test_a_technique_that_slows_every_request_has_an_interval() -> None:
     off = [make_record(request_id=index, latency_s=0.1) for index in range(2)]
-    on = [make_record(request_id=index, latency_s=latency_s) for index, latency_s in enumerate((0.11, 0.2))]
+    on = [
+        make_record(request_id=index, latency_s=latency_s)
+        for index, latency_s in enumerate((0.11, 0.2))
+    ]
     change = compute_change(tabulate_records(off), tabulate_records(on)).latency
     assert change.low < 0 < change.mean < change.high
 
@@ -188,7 +258,11 @@ def test_the_legend_says_what_each_is(cost_model: CostModel) -> None:
     policies = [name for technique in techniques for name in technique.policy_names]
     stream = io.StringIO()
     print_report(
-        make_technique_report(compute_effects(techniques, [make_record(policy=name) for name in policies]), make_fixed_scenario()), stream
+        make_technique_report(
+            compute_effects(techniques, [make_record(policy=name) for name in policies]),
+            make_fixed_scenario(),
+        ),
+        stream,
     )
     lines = stream.getvalue().splitlines()
     for technique in techniques:

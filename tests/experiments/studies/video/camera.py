@@ -11,11 +11,14 @@ from tests.runtime.models.onnx_files import write
 
 SIDE = 64
 SPOT = 4
-"""The spot's side in pixels.  At an eighth of the resolution, it is too faint for the detector."""
+"""The spot's side in pixels. At an eighth of the resolution, it is too faint for the detector."""
 
 
 def write_detector(folder: Path) -> Path:
-    """Write a detector with the layout `rows`, for values in 0..1.  Each quarter of the image is as likely as its brightest pixel."""
+    """Write a detector with the layout `rows`, for values in 0..1.
+
+    Each quarter of the image is as likely as its brightest pixel.
+    """
     half = SIDE // 2
     corners = [[x, y, x + half, y + half] for y in (0, half) for x in (0, half)]
     text = f"""(float[1,3,{SIDE},{SIDE}] x) => (float[1,4,6] y) {{
@@ -26,7 +29,14 @@ def write_detector(folder: Path) -> Path:
         y = Concat<axis=2>(corners, scores)
     }}"""
     mean = np.full((1, 3, 1, 1), 1 / 3, np.float32)
-    return write(folder, text, mean=mean, shape=[1, 4, 1], with_class=np.float32([[1, 0]]), corners=np.float32([corners]))
+    return write(
+        folder,
+        text,
+        mean=mean,
+        shape=[1, 4, 1],
+        with_class=np.float32([[1, 0]]),
+        corners=np.float32([corners]),
+    )
 
 
 def draw_frames(folder: Path, count: int = 16) -> Path:

@@ -1,4 +1,4 @@
-"""Tests of the video study without nodes.  tests/test_survey.py runs the command."""
+"""Tests of the video study without nodes. tests/test_survey.py runs the command."""
 
 from __future__ import annotations
 
@@ -17,7 +17,12 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.reports import write_report
 from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
-from drlctl.experiments.studies.video.strategies import Analysis, CameraSetting, CameraTuner, FrameCost
+from drlctl.experiments.studies.video.strategies import (
+    Analysis,
+    CameraSetting,
+    CameraTuner,
+    FrameCost,
+)
 from drlctl.runtime.errors import InvalidDataset, InvalidInput
 from drlctl.runtime.host.progress import ignore_progress
 from tests.experiments.studies.video.camera import draw_frames
@@ -25,10 +30,15 @@ from tests.experiments.studies.video.camera import draw_frames
 PLAIN = Scenario(name="plain")
 
 
-def make_predictions(places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1) -> list[Analysis]:
+def make_predictions(
+    places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1
+) -> list[Analysis]:
     """A prediction for each frame, with an object at each of its places."""
     cost = FrameCost(0.0, num_bytes, compute_s)
-    return [Analysis(np.float32([[x, 0, x + 1, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost) for frame in places]
+    return [
+        Analysis(np.float32([[x, 0, x + 1, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost)
+        for frame in places
+    ]
 
 
 def compare(root: Path, **predictions: list[Analysis]) -> RunFolder:
@@ -54,10 +64,15 @@ def test_the_cheapest_setting_that_reaches_the_target_wins(cost: str, view: str)
     assert tuner.rank(tuner.settings, range(30))[0] == (view, 3)
 
 
-def test_retuning_follows_a_change_that_a_fixed_setting_misses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_retuning_follows_a_change_that_a_fixed_setting_misses(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The object moves only in the last of the two tested windows."""
     places = [[max(frame, 300)] for frame in range(400)]
-    results, report = write_report(compare(tmp_path, full=make_predictions(places), small=make_predictions(places, 10)), html=False)
+    results, report = write_report(
+        compare(tmp_path, full=make_predictions(places), small=make_predictions(places, 10)),
+        html=False,
+    )
     _, fixed, retuned = results.rows
     assert (fixed.settings, fixed.accuracy) == (("small, 1 in 10",), 0.55)
     assert (retuned.settings, retuned.accuracy) == (("small, 1 in 10", "full, 1 in 1"), 1)
@@ -79,8 +94,17 @@ def test_a_classifier_is_refused(digits_model: Path) -> None:
 
 def test_a_run_of_an_earlier_drlctl_is_shown(tmp_path: Path) -> None:
     cost = {"energy_joules": 0.1, "uplink_bytes": 5, "compute_s": 0.1}
-    row = {"name": "oracle", "settings": ["1/2 busy, each 2"], "accuracy": 1, "holds": True, "cost": cost, "looks": 3}
-    (tmp_path / "video.json").write_text(json.dumps({"grid": [2, 2], "emulation": [], "learnt": [], "rows": [row, row]}))
+    row = {
+        "name": "oracle",
+        "settings": ["1/2 busy, each 2"],
+        "accuracy": 1,
+        "holds": True,
+        "cost": cost,
+        "looks": 3,
+    }
+    (tmp_path / "video.json").write_text(
+        json.dumps({"grid": [2, 2], "emulation": [], "learnt": [], "rows": [row, row]})
+    )
     print_report(write_report(RunFolder(tmp_path))[1])
     assert "1/2 busy" in RunFolder(tmp_path).report.read_text(encoding="utf-8")
 
@@ -88,7 +112,12 @@ def test_a_run_of_an_earlier_drlctl_is_shown(tmp_path: Path) -> None:
 def test_images_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
     frames = encode_frames(str(draw_frames(tmp_path, 20)), 16)
     assert list(frames) == [(64, 64), (32, 32), (16, 16), (8, 8)]
-    assert [Image.open(io.BytesIO(file)).getpixel((8, 8))[0] > 128 for file in frames[32, 32]] == [True, True, False, False] * 4
+    assert [Image.open(io.BytesIO(file)).getpixel((8, 8))[0] > 128 for file in frames[32, 32]] == [
+        True,
+        True,
+        False,
+        False,
+    ] * 4
 
 
 def test_too_few_frames_and_different_sizes_are_refused(tmp_path: Path) -> None:

@@ -1,4 +1,6 @@
-"""A cascade on the device: a risky first response escalates, and is delivered only if the owner allows degraded responses."""
+"""A cascade on the device: a risky first response escalates, and is delivered only if the owner
+allows degraded responses.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,28 @@ from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction
 from drlctl.runtime.messages import Failure, Result, Span, Work
 from drlctl.site.site_config import read_limits
 from tests.runtime.core.device.test_failover import outcome_in
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    pass_time,
+    received,
+    runs,
+    sent,
+    submit,
+    tiny_manifest,
+)
 
 FULL = tiny_manifest().variants["fp32"]
 MODEL = replace(
     tiny_manifest(),
     variants={"fp32": FULL, "small": replace(FULL, checks=((), (8.0,) * 300 + (-0.1,) * 100))},
-    evidence={"small": Evidence(techniques=("small",), num_examples=100, num_changed=10, saved_time=0.5, saved_traffic=0)},
+    evidence={
+        "small": Evidence(
+            techniques=("small",), num_examples=100, num_changed=10, saved_time=0.5, saved_traffic=0
+        )
+    },
 )
 SMALL = replace(decision((3, 3)), variant="small")
 EXACT = decision((0, 3))
@@ -32,9 +49,13 @@ FIRST_CLASS = np.float32(np.arange(LOGITS.size) == 0).reshape(LOGITS.shape)
 """Logits for class 0 with a margin of 1. LOGITS has class 1."""
 FAULTS = {
     "silent": None,
-    "refused": received(Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"),
+    "refused": received(
+        Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"
+    ),
     "lost": ConnectionChanged(source="up", change="closed", at_s=1.1),
-    "broken": received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS * math.nan], at_s=1.1, source="up"),
+    "broken": received(
+        Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS * math.nan], at_s=1.1, source="up"
+    ),
 }
 
 
@@ -44,17 +65,23 @@ def start(settings: str, **fields: Any) -> tuple[DeviceMachine, list[Instruction
     return device, device.handle(submit(1, 1.0, deadline_s=0.5, **fields))
 
 
-def respond(settings: str, *, is_risky: bool = True, error: str = "", **fields: Any) -> tuple[DeviceMachine, list[Instruction]]:
+def respond(
+    settings: str, *, is_risky: bool = True, error: str = "", **fields: Any
+) -> tuple[DeviceMachine, list[Instruction]]:
     """That device after the first step, and what it has done then."""
     device, out = start(settings, **fields)
     (run,) = runs(out)
     assert run.variant == "small"
     logits = FIRST_CLASS * (0.1 if is_risky else 9)
-    return device, device.handle(replace(computed(run.request_id, 1.0, 1.03, [logits]), error=error))
+    return device, device.handle(
+        replace(computed(run.request_id, 1.0, 1.03, [logits]), error=error)
+    )
 
 
 def result(logits: np.ndarray, at_s: float, request_id: int = 1) -> Event:
-    return received(Result(request_id=request_id, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up")
+    return received(
+        Result(request_id=request_id, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up"
+    )
 
 
 def test_a_safe_response_is_final_and_says_what_produced_it() -> None:
@@ -69,11 +96,20 @@ def test_the_exact_response_replaces_a_risky_or_failed_one(settings: str, error:
     assert not sent(out, "down")
     assert [work.decision for work in sent(out, "up") if isinstance(work, Work)] == [EXACT]
     outcome = outcome_in(device.handle(result(LOGITS, 1.2)))
-    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", EXACT, 1, "")
+    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == (
+        "ok",
+        EXACT,
+        1,
+        "",
+    )
 
 
-@pytest.mark.parametrize(("settings", "fields"), [("lossy.always = ['all']", {}), (TARGET, {"exact": True})])
-def test_no_cascade_runs_without_a_target_or_for_a_caller_who_wants_exact_responses(settings: str, fields: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    ("settings", "fields"), [("lossy.always = ['all']", {}), (TARGET, {"exact": True})]
+)
+def test_no_cascade_runs_without_a_target_or_for_a_caller_who_wants_exact_responses(
+    settings: str, fields: dict[str, Any]
+) -> None:
     assert [run.variant for run in runs(start(settings, **fields)[1])] == ["fp32"]
 
 
@@ -87,24 +123,40 @@ def test_a_risky_response_is_never_delivered_without_degradation(fault: str) -> 
 
 @pytest.mark.parametrize("grace_s", [0.0, 30.0])
 @pytest.mark.parametrize("fault", FAULTS)
-def test_with_degradation_the_first_response_is_on_time_if_no_exact_one_comes(fault: str, grace_s: float) -> None:
+def test_with_degradation_the_first_response_is_on_time_if_no_exact_one_comes(
+    fault: str, grace_s: float
+) -> None:
     device, _ = respond(DEGRADING, grace_s=grace_s)
-    outcome = outcome_in((device.handle(event) if (event := FAULTS[fault]) else []) + pass_time(device, 1.1, 1.46))
-    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", SMALL, 0, "small")
+    outcome = outcome_in(
+        (device.handle(event) if (event := FAULTS[fault]) else []) + pass_time(device, 1.1, 1.46)
+    )
+    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == (
+        "ok",
+        SMALL,
+        0,
+        "small",
+    )
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
     assert not sent(device.handle(result(LOGITS, 1.495)), "down")
     assert not device.requests
 
 
-@pytest.mark.parametrize(("grace_s", "status", "prediction"), [(0.0, "deadline", None), (30.0, "late", 0)])
-def test_a_device_that_has_stalled_does_not_call_the_response_on_time(grace_s: float, status: str, prediction: int | None) -> None:
+@pytest.mark.parametrize(
+    ("grace_s", "status", "prediction"), [(0.0, "deadline", None), (30.0, "late", 0)]
+)
+def test_a_device_that_has_stalled_does_not_call_the_response_on_time(
+    grace_s: float, status: str, prediction: int | None
+) -> None:
     outcome = outcome_in(respond(DEGRADING, grace_s=grace_s)[0].handle(result(LOGITS, 1.6)))
     assert (outcome.status, outcome.prediction) == (status, prediction)
 
 
 @pytest.mark.parametrize("does_agree", [True, False])
 def test_escalations_recalibrate_the_gate(does_agree: bool) -> None:
-    """The build has seen no margin of 4. The gate opens for it only if the full model keeps agreeing."""
+    """The build has seen no margin of 4.
+
+    The gate opens for it only if the full model keeps agreeing.
+    """
     device = make_device(manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE)
     losses = []
     for number in range(1, 401):

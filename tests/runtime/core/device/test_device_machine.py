@@ -77,22 +77,37 @@ def test_a_given_decision_is_carried_out_on_the_device() -> None:
     assert outcome.leakage == 0.0
 
 
-@pytest.mark.parametrize(("label", "correct"), [("b", True), ("a", False), ("unknown", False), ("", None)])
-def test_a_response_is_compared_with_the_label_of_its_request(label: str, correct: bool | None) -> None:
+@pytest.mark.parametrize(
+    ("label", "correct"), [("b", True), ("a", False), ("unknown", False), ("", None)]
+)
+def test_a_response_is_compared_with_the_label_of_its_request(
+    label: str, correct: bool | None
+) -> None:
     """Labels are names, so they hold for versions that number their classes differently."""
     device = make_device()
     event = submit(1, 1.0, decision((3, 3)))
     device.handle(
-        msgspec.structs.replace(event, message=Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), label=label))
+        msgspec.structs.replace(
+            event,
+            message=Submit(
+                request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), label=label
+            ),
+        )
     )
     assert outcome_of(device.handle(computed(1, 1.0, 1.2, [LOGITS]))).correct is correct
 
 
 def test_energy_is_compute_above_idle_plus_radio() -> None:
-    """Energy is (busy - idle power) * compute time, plus the radio's energy for the bytes and the sending time."""
+    """Energy is (busy - idle power) * compute time, plus the radio's energy for the bytes and the
+    sending time.
+    """
     device = make_device()
     device.handle(submit(1, 1.0, decision((1, 3))))
-    (work,) = [item for item in device.handle(computed(1, 1.0, 1.1, [features()])) if getattr(item, "target", "") == "up"]
+    (work,) = [
+        item
+        for item in device.handle(computed(1, 1.0, 1.1, [features()]))
+        if getattr(item, "target", "") == "up"
+    ]
     size = sum(len(frame) for frame in work.frames)
     result = Result(request_id=1, exit=1, spans=(Span(dwell_s=0.05),))
     outcome = outcome_of(device.handle(received(result, [LOGITS], at_s=1.3, source="up")))
@@ -111,19 +126,36 @@ def test_energy_counts_up_to_the_deadline() -> None:
 
 def test_outcomes_share_the_radios_energy() -> None:
     """A transmission during another one's tail pays only for the longer tail."""
-    states = RadioStates(promotion_s=0.5, promotion_watts=4.0, tail_s=3.0, tail_watts=1.0, receive_slope_watts_per_byte_per_s=1e-3)
-    device = make_device(radio_power=RadioPower(slope_watts_per_byte_per_s=0.0, base_watts=0.0, states=states))
+    states = RadioStates(
+        promotion_s=0.5,
+        promotion_watts=4.0,
+        tail_s=3.0,
+        tail_watts=1.0,
+        receive_slope_watts_per_byte_per_s=1e-3,
+    )
+    device = make_device(
+        radio_power=RadioPower(slope_watts_per_byte_per_s=0.0, base_watts=0.0, states=states)
+    )
     joules = []
     for request_id, at_s in ((1, 1.0), (2, 2.6)):
         device.handle(submit(request_id, at_s, decision((0, 3)), deadline_s=5.0))
-        result = received(Result(request_id=request_id, exit=1, spans=(Span(),)), [LOGITS], at_s=at_s + 0.8, source="up")
+        result = received(
+            Result(request_id=request_id, exit=1, spans=(Span(),)),
+            [LOGITS],
+            at_s=at_s + 0.8,
+            source="up",
+        )
         joules.append(outcome_of(device.handle(result)).energy_joules)
-    # sent at 1.5 after the promotion, answered at 1.8; sent at 2.6, answered at 3.4; answers have 100 bytes
+
+    # sent at 1.5 after the promotion, answered at 1.8; sent at 2.6, answered at 3.4; answers have
+    # 100 bytes
     assert joules == pytest.approx([2.0 + 3.0 + 0.3 + 0.1, 0.8 + 0.8 + 0.1], abs=1e-2)
 
 
 def test_the_episodes_client_is_asked_and_obeyed() -> None:
-    """Without a decision in the request, the device asks the episode's client and executes its decision."""
+    """Without a decision in the request, the device asks the episode's client and executes its
+    decision.
+    """
     device = make_device(asks=True)
     (observed,) = sent(device.handle(submit(1, 1.0)), "down")
     assert isinstance(observed, Observation)
@@ -135,7 +167,9 @@ def test_the_episodes_client_is_asked_and_obeyed() -> None:
 
 
 def test_no_response_within_the_budget_means_fallback() -> None:
-    """If the episode's client does not answer within the budget, the fallback decides, and the late decision is ignored."""
+    """If the episode's client does not answer within the budget, the fallback decides, and the late
+    decision is ignored.
+    """
     device = make_device(asks=True, fallback=on_device)
     device.handle(submit(1, 1.0))
     assert device.next_tick_at_s <= 1.02
@@ -156,7 +190,9 @@ def test_an_invalid_decision_from_the_episodes_client_means_fallback() -> None:
 
 def test_an_invalid_fallback_stays_on_the_device() -> None:
     """If the fallback's decision is invalid, the request runs on the device."""
-    device = make_device(fallback=lambda observation: Decision(model="another", variant="fp32", cuts=(0, 0), exit=0))
+    device = make_device(
+        fallback=lambda observation: Decision(model="another", variant="fp32", cuts=(0, 0), exit=0)
+    )
     (run,) = runs(device.handle(submit(1, 1.0)))
     assert (run.model, run.start, run.stop) == ("tiny", 0, 3)
     assert device.node.counters["bad_decisions"] == 1
@@ -170,7 +206,9 @@ def test_the_deadline_is_kept() -> None:
     assert device.next_tick_at_s <= 1.3
     outcome = outcome_of(device.handle(tick(1.3)))
     assert (outcome.status, outcome.latency_s) == ("deadline", pytest.approx(0.3))
-    late = device.handle(received(Result(request_id=1, exit=1, spans=()), [LOGITS], at_s=1.4, source="up"))
+    late = device.handle(
+        received(Result(request_id=1, exit=1, spans=()), [LOGITS], at_s=1.4, source="up")
+    )
     assert sent(late, "down") == []
 
 
@@ -188,7 +226,10 @@ def test_only_the_episodes_client_can_decide(source: Source) -> None:
     """Decisions and refusals from other peers are ignored."""
     device = make_device(asks=True)
     device.handle(submit(1, 1.0))
-    for message in (Decided(request_id=1, decision=decision((3, 3))), Refused(request_id=1, message="no")):
+    for message in (
+        Decided(request_id=1, decision=decision((3, 3))),
+        Refused(request_id=1, message="no"),
+    ):
         assert device.handle(received(message, at_s=1.001, source=source, peer=b"other")) == []
     assert device.node.counters["unexpected"] == 2
     assert len(sent(device.handle(decided(1, decision((0, 3)), 1.002)), "up")) == 1
@@ -208,17 +249,26 @@ def test_an_episode_ends_the_requests_of_the_last_one() -> None:
     device = make_device()
     for number, cuts in enumerate([(3, 3), (3, 3), (0, 3)]):
         device.handle(submit(number, 1.0, decision(cuts)))
+
     out = device.handle(start_episode(2, 1.1))
     outcomes = [message for message in sent(out, "down") if isinstance(message, Outcome)]
     assert [outcome.request_id for outcome in outcomes] == [0, 1, 2]
-    assert {(outcome.status, outcome.message) for outcome in outcomes} == {("peer_lost", "dropped: a new episode begins")}
+    assert {(outcome.status, outcome.message) for outcome in outcomes} == {
+        ("peer_lost", "dropped: a new episode begins")
+    }
     for outcome in outcomes:
         assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s) == pytest.approx(0.1)
-    assert sent(device.handle(computed(0, 1.0, 1.2, [LOGITS])) + device.handle(tick(9.0)), "down") == []
+
+    assert (
+        sent(device.handle(computed(0, 1.0, 1.2, [LOGITS])) + device.handle(tick(9.0)), "down")
+        == []
+    )
 
 
 def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
-    """A new episode forgets the measured sizes of compressed payloads, so that episodes are reproducible."""
+    """A new episode forgets the measured sizes of compressed payloads, so that episodes are
+    reproducible.
+    """
     device, coded = make_device(), msgspec.structs.replace(decision((1, 3)), codec="topk10")
 
     def committed_bytes(request_id: int, at_s: float) -> float:
@@ -227,7 +277,9 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
 
     first = committed_bytes(1, 1.0)
     device.handle(computed(1, 1.0, 1.1, [features()]))
-    device.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
+    device.handle(
+        received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up")
+    )
     assert committed_bytes(2, 1.3) != first
     device.handle(computed(2, 1.3, 1.4, [features()]))
     device.handle(start_episode(2, 1.5))
@@ -257,14 +309,32 @@ def test_too_many_in_flight_is_overload_at_once() -> None:
     ("message", "tensors", "words"),
     [
         (Submit(request_id=1, model="other", deadline_s=1.0), [image()], "does not exist"),
-        (Submit(request_id=1, model="tiny", deadline_s=1.0), [np.zeros((1, 1, 3, 3), np.uint8)], "carries uint8[1, 1, 2, 2]"),
-        (Submit(request_id=1, model="tiny", deadline_s=1.0), [np.zeros((1, 1, 2, 2), np.float32)], "got float32"),
+        (
+            Submit(request_id=1, model="tiny", deadline_s=1.0),
+            [np.zeros((1, 1, 3, 3), np.uint8)],
+            "carries uint8[1, 1, 2, 2]",
+        ),
+        (
+            Submit(request_id=1, model="tiny", deadline_s=1.0),
+            [np.zeros((1, 1, 2, 2), np.float32)],
+            "got float32",
+        ),
         (Submit(request_id=1, model="tiny", deadline_s=1.0), [], "got nothing"),
-        (Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((1, 7))), [image()], "go past exit"),
-        (Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((0, 0), exit=5)), [image()], "does not exist"),
+        (
+            Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((1, 7))),
+            [image()],
+            "go past exit",
+        ),
+        (
+            Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((0, 0), exit=5)),
+            [image()],
+            "does not exist",
+        ),
     ],
 )
-def test_bad_input_is_one_clear_answer(message: Submit, tensors: list[np.ndarray], words: str) -> None:
+def test_bad_input_is_one_clear_answer(
+    message: Submit, tensors: list[np.ndarray], words: str
+) -> None:
     """An invalid request fails with `bad_input` and the reason."""
     device = make_device()
     outcome = outcome_of(device.handle(received(message, tensors, at_s=1.0)))
@@ -275,7 +345,11 @@ def test_bad_input_is_one_clear_answer(message: Submit, tensors: list[np.ndarray
 
 def test_long_model_names_are_truncated_in_errors() -> None:
     """An error message has only the first characters of a long model name."""
-    outcome = outcome_of(make_device().handle(received(Submit(request_id=1, model="x" * 50_000, deadline_s=1.0), [image()], at_s=1.0)))
+    outcome = outcome_of(
+        make_device().handle(
+            received(Submit(request_id=1, model="x" * 50_000, deadline_s=1.0), [image()], at_s=1.0)
+        )
+    )
     assert outcome.status == "bad_input"
     assert len(outcome.message) < 250
 
@@ -294,10 +368,21 @@ NAN = np.full((1, 3), np.nan, np.float32)
 @pytest.mark.parametrize("varying", [False, True])
 @pytest.mark.parametrize(
     ("outputs", "exit", "is_passed_on"),
-    [([NAN], 1, True), ([NAN], 2, False), ([NAN[:, :2]], 1, False), ([NAN.T], 1, False), ([LOGITS.astype(np.int32)], 1, False)],
+    [
+        ([NAN], 1, True),
+        ([NAN], 2, False),
+        ([NAN[:, :2]], 1, False),
+        ([NAN.T], 1, False),
+        ([LOGITS.astype(np.int32)], 1, False),
+    ],
 )
-def test_only_outputs_of_the_right_type_pass_as_not_finite(outputs: list[np.ndarray], exit: int, is_passed_on: bool, varying: bool) -> None:
-    """A user's network may turn the client's floats into NaN. Any other output is the fault of a node, and no client gets it."""
+def test_only_outputs_of_the_right_type_pass_as_not_finite(
+    outputs: list[np.ndarray], exit: int, is_passed_on: bool, varying: bool
+) -> None:
+    """A user's network may turn the client's floats into NaN.
+
+    Any other output is the fault of a node, and no client gets it.
+    """
     tiny = tiny_manifest()
     manifest = msgspec.structs.replace(
         tiny,
@@ -306,10 +391,17 @@ def test_only_outputs_of_the_right_type_pass_as_not_finite(outputs: list[np.ndar
         own_outputs=(TensorType(name="y", dtype="float32", shape=(None, 3)),),
     )
     device = make_device(manifest=manifest)
-    message = Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((0, 3)), with_output=True)
+    message = Submit(
+        request_id=1, model="tiny", deadline_s=1.0, decision=decision((0, 3)), with_output=True
+    )
     device.handle(received(message, [np.ones((1, 2), np.float32)], at_s=1.0))
-    (send,) = device.handle(received(Result(request_id=1, exit=exit, spans=(Span(),)), outputs, at_s=1.1, source="up"))
-    assert (send.message.status, bool(send.payload.frames)) == ("bad_input" if is_passed_on else "internal", is_passed_on)
+    (send,) = device.handle(
+        received(Result(request_id=1, exit=exit, spans=(Span(),)), outputs, at_s=1.1, source="up")
+    )
+    assert (send.message.status, bool(send.payload.frames)) == (
+        "bad_input" if is_passed_on else "internal",
+        is_passed_on,
+    )
 
 
 @pytest.mark.parametrize("exit", [-1, 2])
@@ -319,7 +411,10 @@ def test_a_response_of_an_exit_that_is_not_there_is_a_failure(exit: int) -> None
     device.handle(submit(1, 1.0, decision((1, 3))))
     device.handle(computed(1, 1.0, 1.1, [features()]))
     result = Result(request_id=1, exit=exit, spans=(Span(dwell_s=0.05),))
-    assert outcome_of(device.handle(received(result, [LOGITS], at_s=1.3, source="up"))).status == "internal"
+    assert (
+        outcome_of(device.handle(received(result, [LOGITS], at_s=1.3, source="up"))).status
+        == "internal"
+    )
 
 
 def test_a_model_without_classes_answers_without_a_prediction() -> None:
@@ -327,14 +422,21 @@ def test_a_model_without_classes_answers_without_a_prediction() -> None:
     device = make_device(manifest=msgspec.structs.replace(tiny_manifest(), classes=()))
     device.handle(submit(1, 1.0, decision((3, 3))))
     outcome = outcome_of(device.handle(computed(1, 1.0, 1.1, [LOGITS])))
-    assert (outcome.status, outcome.exit, outcome.prediction, outcome.confidence) == ("ok", 1, None, None)
+    assert (outcome.status, outcome.exit, outcome.prediction, outcome.confidence) == (
+        "ok",
+        1,
+        None,
+        None,
+    )
 
 
 @pytest.mark.parametrize("wanted", [False, True])
 def test_the_output_follows_the_outcome_when_they_are_wanted(wanted: bool) -> None:
     """The output tensor is sent only to clients that ask for it."""
     device = make_device()
-    message = Submit(request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), with_output=wanted)
+    message = Submit(
+        request_id=1, model="tiny", deadline_s=1.0, decision=decision((3, 3)), with_output=wanted
+    )
     device.handle(received(message, [image()], at_s=1.0))
     (response,) = device.handle(computed(1, 1.0, 1.1, [LOGITS]))
     assert isinstance(response, Send)
@@ -343,7 +445,9 @@ def test_the_output_follows_the_outcome_when_they_are_wanted(wanted: bool) -> No
 
 
 def test_observation_counts_own_requests_and_bytes() -> None:
-    """The observation has the number of own requests per tier, and the bytes that are not acknowledged."""
+    """The observation has the number of own requests per tier, and the bytes that are not
+    acknowledged.
+    """
     device = make_device(asks=True, max_in_flight=9)
     device.handle(submit(1, 1.0, decision((1, 2))))
     device.handle(submit(2, 1.0, decision((3, 3))))
@@ -379,16 +483,26 @@ def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> No
     at = [1.0]
     for step in steps:
         at.append(at[-1] + step)
+
     device.handle(submit(1, at[0], deadline_s=5.0))
     device.handle(decided(1, decision((1, 2)), min(at[1], at[0] + 0.019)))
     device.handle(computed(1, at[2], at[3], [features()]))
     waited = at[5] - at[3]
     edge_dwell = waited * dwell
     spans = (
-        Span(queue_s=edge_dwell * 0.1, compute_s=edge_dwell * 0.2, dwell_s=edge_dwell, upstream_s=edge_dwell * 0.5),
+        Span(
+            queue_s=edge_dwell * 0.1,
+            compute_s=edge_dwell * 0.2,
+            dwell_s=edge_dwell,
+            upstream_s=edge_dwell * 0.5,
+        ),
         Span(queue_s=0.0, compute_s=edge_dwell * 0.3, dwell_s=edge_dwell * 0.4),
     )
-    outcome = outcome_of(device.handle(received(Result(request_id=1, exit=1, spans=spans), [LOGITS], at_s=at[5], source="up")))
+    outcome = outcome_of(
+        device.handle(
+            received(Result(request_id=1, exit=1, spans=spans), [LOGITS], at_s=at[5], source="up")
+        )
+    )
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s, abs=1e-9)
     assert outcome.latency_s == pytest.approx(at[5] - at[0])
 
@@ -400,9 +514,13 @@ def test_failed_requests_tile_too(ends_at: str) -> None:
     device.decider.budget_s = 9.0
     if ends_at == "waiting":
         device.handle(submit(9, 1.0, decision((3, 3)), deadline_s=9.0))
+
     device.handle(submit(1, 1.0, deadline_s=0.3))
     if ends_at != "asking":
-        device.handle(decided(1, decision((0, 3)) if ends_at == "upstream" else decision((3, 3)), 1.1))
+        device.handle(
+            decided(1, decision((0, 3)) if ends_at == "upstream" else decision((3, 3)), 1.1)
+        )
+
     outcome = outcome_of(device.handle(tick(1.31)))
     assert outcome.status == "deadline"
     assert outcome.breakdown.total_s() == pytest.approx(0.31)
@@ -411,17 +529,28 @@ def test_failed_requests_tile_too(ends_at: str) -> None:
 # ---------------------------------------------------------------- what may leave
 
 
-def private(request_id: int, at_s: float, given: Decision | None, max_similarity: float) -> Received:
+def private(
+    request_id: int, at_s: float, given: Decision | None, max_similarity: float
+) -> Received:
     """A request with a limit for what can be rebuilt from the data that leave the device."""
     event = submit(request_id, at_s, given)
-    return msgspec.structs.replace(event, message=msgspec.structs.replace(event.message, max_similarity=max_similarity))
+    return msgspec.structs.replace(
+        event, message=msgspec.structs.replace(event.message, max_similarity=max_similarity)
+    )
 
 
 def test_a_decision_that_shows_too_much_is_refused() -> None:
-    """Devices refuse a client's decision beyond the request's limit, and replace a controller's by the fallback's."""
+    """Devices refuse a client's decision beyond the request's limit, and replace a controller's by
+    the fallback's.
+    """
     manifest = tiny_manifest()
-    fp32 = msgspec.structs.replace(manifest.variants["fp32"], reconstruction_ssim=(1.0, 0.9, 0.4, 0.2))
-    device = make_device(manifest=msgspec.structs.replace(manifest, variants=manifest.variants | {"fp32": fp32}), asks=True)
+    fp32 = msgspec.structs.replace(
+        manifest.variants["fp32"], reconstruction_ssim=(1.0, 0.9, 0.4, 0.2)
+    )
+    device = make_device(
+        manifest=msgspec.structs.replace(manifest, variants=manifest.variants | {"fp32": fp32}),
+        asks=True,
+    )
     refused = outcome_of(device.handle(private(1, 1.0, decision((1, 3)), 0.5)))
     assert refused.status == "bad_input"
     assert "SSIM of 0.90; this request allows at most 0.50" in refused.message
@@ -441,8 +570,13 @@ def test_what_was_not_measured_may_not_leave() -> None:
 
 
 def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> None:
-    """The client's decision is refused. The others are replaced, so that the request is answered."""
-    device = make_device(limits=RequestLimits(max_similarity=0.0), asks=True, fallback=lambda _: decision((0, 3)))
+    """The client's decision is refused.
+
+    The others are replaced, so that the request is answered.
+    """
+    device = make_device(
+        limits=RequestLimits(max_similarity=0.0), asks=True, fallback=lambda _: decision((0, 3))
+    )
     assert outcome_of(device.handle(submit(1, 1.0, decision((0, 3))))).status == "bad_input"
     (observation,) = sent(device.handle(submit(2, 1.0)), "down")
     assert observation.max_similarity == 0.0
@@ -455,9 +589,14 @@ def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> N
 
 def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
     """Offloading is no way around it."""
-    tenancy = TenancyConfig(tenants=(TenantConfig(name="slow", rate_requests_per_s=0.1, burst_requests=1.0),))
+    tenancy = TenancyConfig(
+        tenants=(TenantConfig(name="slow", rate_requests_per_s=0.1, burst_requests=1.0),)
+    )
     device = make_device(spec=msgspec.structs.replace(make_spec("device"), tenancy=tenancy))
-    assert any(isinstance(message, Work) for message in sent(device.handle(submit(1, 1.0, decision((0, 3)))), "up"))
+    assert any(
+        isinstance(message, Work)
+        for message in sent(device.handle(submit(1, 1.0, decision((0, 3)))), "up")
+    )
     assert outcome_of(device.handle(submit(2, 1.0, decision((0, 3))))).status == "overload"
     assert device.node.counters["refused_rate"] == 1
 
@@ -465,25 +604,50 @@ def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
 def test_a_client_decides_its_own_requests_and_no_others() -> None:
     """It is asked on its own connection, within the budget. So is another client that decides."""
     device = make_device(asks=True, fallback=on_device)
-    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0, peer=b"guest"))
+    device.handle(
+        received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0, peer=b"guest")
+    )
     (others,) = sent(device.handle(submit(1, 1.0)), "down")
-    (own,), held = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
+    (own,), held = (
+        sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down")
+        for one in (1, 2)
+    )
     assert not held, "a client has one open question at a time"
-    for observed, peer, num_sent in ((others, b"guest", 0), (own, b"client", 0), (own, b"guest", 1)):
+    for observed, peer, num_sent in (
+        (others, b"guest", 0),
+        (own, b"client", 0),
+        (own, b"guest", 1),
+    ):
         response = Decided(request_id=observed.request_id, decision=decision((0, 3)))
         assert len(sent(device.handle(received(response, at_s=1.001, peer=peer)), "up")) == num_sent
+
     device.handle(tick(1.022))
     assert device.node.counters["decision_timeouts"] == 2
 
 
-@pytest.mark.parametrize(("shape", "variant"), [((1, 1, 4, 4), "small"), ((2, 1, 4, 4), "fp32"), ((1, 1, 2, 8), "fp32")])
-def test_a_tensor_that_a_variant_cannot_resize_is_computed_exactly(shape: tuple[int, ...], variant: str) -> None:
+@pytest.mark.parametrize(
+    ("shape", "variant"), [((1, 1, 4, 4), "small"), ((2, 1, 4, 4), "fp32"), ((1, 1, 2, 8), "fp32")]
+)
+def test_a_tensor_that_a_variant_cannot_resize_is_computed_exactly(
+    shape: tuple[int, ...], variant: str
+) -> None:
     pixels = TensorSpec(shape=(1, 1, 4, 4), dtype="uint8")
     own = (TensorType(name="x", dtype="float32", shape=None),)
     full = tiny_manifest().variants["fp32"]
     full = replace(full, cuts=((pixels,), *full.cuts[1:]))
     variants = {"fp32": full, "small": replace(full, preprocessing=VariantInput(own, None, pixels))}
     small = replace(decision((3, 3)), variant="small")
-    device = make_device(manifest=replace(tiny_manifest(), own_inputs=own, variants=variants), fallback=lambda _: small)
-    (run,) = runs(device.handle(received(Submit(request_id=1, model="tiny", deadline_s=1.0), [np.zeros(shape, np.float32)], at_s=1.0)))
+    device = make_device(
+        manifest=replace(tiny_manifest(), own_inputs=own, variants=variants),
+        fallback=lambda _: small,
+    )
+    (run,) = runs(
+        device.handle(
+            received(
+                Submit(request_id=1, model="tiny", deadline_s=1.0),
+                [np.zeros(shape, np.float32)],
+                at_s=1.0,
+            )
+        )
+    )
     assert run.variant == variant

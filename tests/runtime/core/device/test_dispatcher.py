@@ -1,4 +1,6 @@
-"""Tests of when a device decides and starts requests: credits, deadlines, tenants, input sizes and outages."""
+"""Tests of when a device decides and starts requests: credits, deadlines, tenants, input sizes and
+outages.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,15 @@ from drlctl.runtime.core.events import ConnectionChanged
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.queue.scheduler import MAX_PREEMPTED
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Decision, NodeTelemetry, Observation, Pong, Result, StartEpisode, Work
+from drlctl.runtime.messages import (
+    Decision,
+    NodeTelemetry,
+    Observation,
+    Pong,
+    Result,
+    StartEpisode,
+    Work,
+)
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import pack
@@ -33,7 +43,9 @@ def choose_least_backlog(seen: Observation) -> Decision:
 
 def lose_edge(site: ExactSite) -> None:
     site.kill(EDGE)
-    site.processes[DEVICE].handle(ConnectionChanged(source="up", change="closed", at_s=site.clock.now_s))
+    site.processes[DEVICE].handle(
+        ConnectionChanged(source="up", change="closed", at_s=site.clock.now_s)
+    )
 
 
 def test_an_offloaded_request_takes_two_messages() -> None:
@@ -41,12 +53,17 @@ def test_an_offloaded_request_takes_two_messages() -> None:
     busy.request(number=5)
     for site in (quiet, busy):
         site.wait(1.0)
-    assert Counter(map(type, busy.messages)) - Counter(map(type, quiet.messages)) == {Work: 5, Result: 5}
+    assert Counter(map(type, busy.messages)) - Counter(map(type, quiet.messages)) == {
+        Work: 5,
+        Result: 5,
+    }
 
 
 @pytest.mark.parametrize("given", [None, ON_EDGE])
 @pytest.mark.parametrize(("cores", "window"), [(1, 2), (4, 5)])
-def test_a_server_gets_just_enough_requests_to_stay_busy(given: Decision | None, cores: int, window: int) -> None:
+def test_a_server_gets_just_enough_requests_to_stay_busy(
+    given: Decision | None, cores: int, window: int
+) -> None:
     site = ExactSite(ON_EDGE, edge={"cores": cores})
     site.request(number=5 * cores, given=given)
     assert len(site.list_messages(Work)) == window
@@ -67,7 +84,9 @@ def test_the_policy_is_asked_once_when_a_machine_has_a_credit() -> None:
 def test_the_policy_may_wait_for_a_busy_machine_and_sees_who_else_waits() -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=5)
-    assert [each.nodes[1].backlog_s for each in site.seen] == pytest.approx([0.0, 0.1, 0.2, 0.3, 0.4])
+    assert [each.nodes[1].backlog_s for each in site.seen] == pytest.approx(
+        [0.0, 0.1, 0.2, 0.3, 0.4]
+    )
     site.finish()
     assert site.started == {EDGE: [0, 1, 2, 3, 4]}
 
@@ -99,7 +118,9 @@ def test_a_request_waits_for_the_device_although_it_seems_too_late() -> None:
 
 
 @pytest.mark.parametrize(("place", "num_waiting"), [(DEVICE, 4), (EDGE, 3)])
-def test_the_status_counts_all_requests_that_wait_on_the_device(place: str, num_waiting: int) -> None:
+def test_the_status_counts_all_requests_that_wait_on_the_device(
+    place: str, num_waiting: int
+) -> None:
     site = ExactSite(PLACES[place])
     site.request(3.5 * JOB_S, number=5, given=PLACES[place])
     assert site.device.status(0, site.clock.now_s).telemetry[0].num_waiting == num_waiting
@@ -122,16 +143,24 @@ def test_an_urgent_request_that_is_barely_on_time_goes_before_a_patient_one() ->
 
 
 @pytest.mark.parametrize(
-    "limit", [{"max_waiting": 2}, {"tenancy": TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=3.5 * JOB_S),))}]
+    "limit",
+    [
+        {"max_waiting": 2},
+        {"tenancy": TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=3.5 * JOB_S),))},
+    ],
 )
-def test_the_limits_of_the_devices_queue_count_the_attempts_that_wait_for_it(limit: dict[str, object]) -> None:
+def test_the_limits_of_the_devices_queue_count_the_attempts_that_wait_for_it(
+    limit: dict[str, object],
+) -> None:
     site = ExactSite(ON_DEVICE, device=limit)
     site.request(number=4)
     assert [each.status for each in site.finish()] == ["ok", "ok", "ok", "overload"]
 
 
 @pytest.mark.parametrize("place", [DEVICE, EDGE])
-def test_what_cannot_be_on_time_is_refused_before_its_deadline_and_never_computed(place: str) -> None:
+def test_what_cannot_be_on_time_is_refused_before_its_deadline_and_never_computed(
+    place: str,
+) -> None:
     site = ExactSite(PLACES[place], device=SLOW if place == EDGE else {}, has_cloud=False)
     site.request(0.45, number=10)
     outcomes = site.finish()
@@ -142,8 +171,19 @@ def test_what_cannot_be_on_time_is_refused_before_its_deadline_and_never_compute
 
 def make_shared_site(place: str, weight: float = 1.0) -> ExactSite:
     """Only the machine at `place` has credits."""
-    shared = {"tenancy": TenancyConfig(tenants=(TenantConfig(name="a", weight=weight), TenantConfig(name="b"))), "max_waiting": 200}
-    site = ExactSite(PLACES[place], has_cloud=False, max_in_flight=200, device=shared | (SLOW if place == EDGE else {}), edge=shared)
+    shared = {
+        "tenancy": TenancyConfig(
+            tenants=(TenantConfig(name="a", weight=weight), TenantConfig(name="b"))
+        ),
+        "max_waiting": 200,
+    }
+    site = ExactSite(
+        PLACES[place],
+        has_cloud=False,
+        max_in_flight=200,
+        device=shared | (SLOW if place == EDGE else {}),
+        edge=shared,
+    )
     if place == DEVICE:
         lose_edge(site)
     return site
@@ -177,12 +217,16 @@ def test_tenants_share_a_machine_by_their_weights(place: str) -> None:
     for tenant in "ab":
         site.request(20.0, number=25, tenant=tenant)
     site.wait(24 * JOB_S)
-    assert sum(request_id < 25 for request_id in site.started[place][:24]) == pytest.approx(18, abs=1)
+    assert sum(request_id < 25 for request_id in site.started[place][:24]) == pytest.approx(
+        18, abs=1
+    )
 
 
 @pytest.mark.parametrize("place", [DEVICE, EDGE])
 def test_estimates_follow_the_size_of_the_input(place: str) -> None:
-    manifest = replace(tiny_manifest(), own_inputs=(TensorType(name="x", dtype="uint8", shape=(1, None)),))
+    manifest = replace(
+        tiny_manifest(), own_inputs=(TensorType(name="x", dtype="uint8", shape=(1, None)),)
+    )
     site = ExactSite(PLACES[place], manifest=manifest)
     for num_values, deadline_s in [(40, 5.0)] * 3 + [(1, 0.05), (40, 0.5)]:
         site.request(deadline_s, tensor=np.zeros((1, num_values), np.uint8))
@@ -236,7 +280,9 @@ def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=5)
     lose_edge(site)
-    assert [each.latency_s for each in site.finish()] == pytest.approx([JOB_S * number for number in range(1, 6)], abs=0.01)
+    assert [each.latency_s for each in site.finish()] == pytest.approx(
+        [JOB_S * number for number in range(1, 6)], abs=0.01
+    )
 
 
 def test_a_request_is_sent_at_most_twice() -> None:
@@ -264,43 +310,58 @@ def test_in_an_outage_a_device_that_is_barely_fast_enough_answers() -> None:
     assert site.finish()[0].status == "ok"
 
 
-@pytest.mark.parametrize("limits", [RequestLimits(max_similarity=0.0), RequestLimits(tenant_similarities={"": 0.0})])
-def test_a_new_privacy_limit_holds_for_requests_that_wait_for_a_credit(limits: RequestLimits) -> None:
+@pytest.mark.parametrize(
+    "limits", [RequestLimits(max_similarity=0.0), RequestLimits(tenant_similarities={"": 0.0})]
+)
+def test_a_new_privacy_limit_holds_for_requests_that_wait_for_a_credit(
+    limits: RequestLimits,
+) -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=4)
     site.device.node.limits = limits
-    assert [(each.status, each.leakage) for each in site.finish()] == [("ok", 1.0)] * 2 + [("ok", 0.0)] * 2
+    assert [(each.status, each.leakage) for each in site.finish()] == [("ok", 1.0)] * 2 + [
+        ("ok", 0.0)
+    ] * 2
 
 
 def test_a_split_request_that_is_at_risk_before_it_is_sent_is_still_hedged() -> None:
     """The edge has a backlog of 1 s and then freezes. The device needs 32 ms for its own stage."""
     site = ExactSite(decision((1, 3)), has_cloud=False)
     site.processes[EDGE].frozen = True
-    site.processes[DEVICE].receive("up", b"", Pong(sequence=0, nodes=(NodeTelemetry(tier="edge", backlog_s=1.0),)))
+    site.processes[DEVICE].receive(
+        "up", b"", Pong(sequence=0, nodes=(NodeTelemetry(tier="edge", backlog_s=1.0),))
+    )
     site.request(0.5)
     assert [(each.status, each.decision) for each in site.finish()] == [("ok", ON_DEVICE)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("decides", "deadlines_s", "grace_s"), [(True, [0.43], 0.0), (False, [0.27, 0.6], 0.0), (False, [0.27, 0.6], 1.0)])
+@pytest.mark.parametrize(
+    ("decides", "deadlines_s", "grace_s"),
+    [(True, [0.43], 0.0), (False, [0.27, 0.6], 0.0), (False, [0.27, 0.6], 1.0)],
+)
 @pytest.mark.parametrize("has_outage", [False, True])
 def test_an_episode_and_an_application_get_the_same_outcomes(
     has_outage: bool, decides: bool, deadlines_s: list[float], grace_s: float
 ) -> None:
     """The load is twice the capacity.
 
-    An agent's decision comes in a later event, after a worker may have started another job. That matters only with unequal deadlines.
+    An agent's decision comes in a later event, after a worker may have started another job. That
+    matters only with unequal deadlines.
     """
 
     def play(start: StartEpisode | None) -> list[tuple[object, ...]]:
-        site = ExactSite(choose_least_backlog, has_cloud=False, device={"slowdown": 4.1})  # so that no two events coincide
+        # So that no two events coincide.
+        site = ExactSite(choose_least_backlog, has_cloud=False, device={"slowdown": 4.1})
         if start is not None:
             site.tell(start)
+
         site.wait(0.5)
         rng = random.Random(0)
         if has_outage:
             site.clock.at(site.clock.now_s + 0.5, lose_edge, site)
             site.clock.at(site.clock.now_s + 1.0, site.start, EDGE)
+
         for _ in range(80):
             site.request(rng.choice(deadlines_s), grace_s=grace_s)
             site.wait(rng.expovariate(40))
@@ -308,13 +369,18 @@ def test_an_episode_and_an_application_get_the_same_outcomes(
 
     application = play(None)
     assert 20 < sum(status == "ok" for status, *_ in application) < 60
-    expected = [(status, chosen, pytest.approx(latency_s, abs=DELAY_S)) for status, chosen, latency_s in application]
+    expected = [
+        (status, chosen, pytest.approx(latency_s, abs=DELAY_S))
+        for status, chosen, latency_s in application
+    ]
     assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == expected
 
 
 @pytest.mark.parametrize("place", [DEVICE, EDGE])
 def test_a_preempted_job_counts_once_towards_its_rate_limit(place: str) -> None:
-    tenancy = TenancyConfig(tenants=(TenantConfig(name="a", rate_requests_per_s=0.01, burst_requests=2.0),))
+    tenancy = TenancyConfig(
+        tenants=(TenantConfig(name="a", rate_requests_per_s=0.01, burst_requests=2.0),)
+    )
     site = ExactSite(PLACES[place], **{place: {"tenancy": tenancy}})
     site.request(given=PLACES[place])
     site.wait(0.01)
@@ -332,7 +398,8 @@ def test_a_new_privacy_limit_holds_while_the_device_computes_its_part() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rate_bytes_per_s", "traffic_bytes", "num_probes"), [(1e6, None, 1), (1e5, None, 0), (1e8, None, 0), (1e6, 1e12, 0)]
+    ("rate_bytes_per_s", "traffic_bytes", "num_probes"),
+    [(1e6, None, 1), (1e5, None, 0), (1e8, None, 0), (1e6, 1e12, 0)],
 )
 def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
     rate_bytes_per_s: float, traffic_bytes: float | None, num_probes: int
@@ -343,7 +410,12 @@ def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
     node.pipeline.estimator.sizes.estimate_response_bytes = lambda _: 2_000_000
     for number in range(2):
         node.peers.up.estimate.rate_bytes_per_s = rate_bytes_per_s
-        site.processes[DEVICE].handle(replace(submit(number, site.clock.now_s), payload=pack([image()], PACKED)))
+        site.processes[DEVICE].handle(
+            replace(submit(number, site.clock.now_s), payload=pack([image()], PACKED))
+        )
         site.finish()
+
     assert len(site.seen) == 2
-    assert sum(seen.links[0].rate_bytes_per_s > rate_bytes_per_s for seen in site.seen) == num_probes
+    assert (
+        sum(seen.links[0].rate_bytes_per_s > rate_bytes_per_s for seen in site.seen) == num_probes
+    )

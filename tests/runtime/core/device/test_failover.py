@@ -11,7 +11,19 @@ from drlctl.runtime.core.device.failover import list_backup_decisions
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import CancelRun, ConnectionChanged, Instruction, Run, Tick
 from drlctl.runtime.core.latency import choose_backup, choose_hedge_at_s
-from drlctl.runtime.messages import Cancel, Decision, Failure, NodeTelemetry, Observation, Outcome, Pong, Result, Span, Status, Work
+from drlctl.runtime.messages import (
+    Cancel,
+    Decision,
+    Failure,
+    NodeTelemetry,
+    Observation,
+    Outcome,
+    Pong,
+    Result,
+    Span,
+    Status,
+    Work,
+)
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -51,13 +63,22 @@ def overdue() -> tuple[DeviceMachine, Run]:
 
 def result(device: DeviceMachine, at_s: float, attempt: int = 0) -> list[Instruction]:
     return device.handle(
-        received(Result(request_id=1, attempt=attempt, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS], at_s=at_s, source="up")
+        received(
+            Result(request_id=1, attempt=attempt, exit=1, spans=(Span(dwell_s=0.3),)),
+            [LOGITS],
+            at_s=at_s,
+            source="up",
+        )
     )
 
 
 def test_an_input_that_has_crashed_a_worker_ends_its_hedge() -> None:
     device, _ = overdue()
-    out = device.handle(received(Failure(request_id=1, status="bad_input", message="crashed"), at_s=1.38, source="up"))
+    out = device.handle(
+        received(
+            Failure(request_id=1, status="bad_input", message="crashed"), at_s=1.38, source="up"
+        )
+    )
     assert outcome_in(out).status == "bad_input"
     assert CancelRun(0) in out
 
@@ -67,7 +88,11 @@ def test_the_devices_answer_counts_if_it_is_first() -> None:
     out = device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))
     assert (sent(out, "up"), device.node.counters["overdue"]) == ([Cancel(request_id=1)], 1)
     outcome = outcome_in(out)
-    assert (outcome.status, outcome.decision, outcome.latency_s) == ("ok", ON_DEVICE, pytest.approx(0.4))
+    assert (outcome.status, outcome.decision, outcome.latency_s) == (
+        "ok",
+        ON_DEVICE,
+        pytest.approx(0.4),
+    )
     assert outcome.link_bytes[0] > 0
     assert not sent(result(device, 1.41), "down")
 
@@ -78,7 +103,11 @@ def test_the_overdue_answer_counts_if_it_is_first_and_both_cost_energy() -> None
     sending_joules = outcome_in(result(plain, 1.1)).energy_joules
     device, run = overdue()
     outcome = outcome_in(result(device, 1.39))
-    assert (outcome.status, outcome.decision, outcome.latency_s) == ("ok", TO_EDGE, pytest.approx(0.39))
+    assert (outcome.status, outcome.decision, outcome.latency_s) == (
+        "ok",
+        TO_EDGE,
+        pytest.approx(0.39),
+    )
     assert outcome.breakdown.total_s() == pytest.approx(0.39)
     assert outcome.energy_joules == pytest.approx(sending_joules + 2.0 * (1.39 - HEDGE_AT_S))
     assert not sent(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])), "down")
@@ -99,7 +128,9 @@ def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
 def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_slowdown() -> None:
     device, run = overdue()
     assert CancelRun(run.worker) in result(device, HEDGE_AT_S + 0.002)
-    device.handle(replace(computed(run.request_id, HEDGE_AT_S, HEDGE_AT_S + 0.003, []), error="stopped"))
+    device.handle(
+        replace(computed(run.request_id, HEDGE_AT_S, HEDGE_AT_S + 0.003, []), error="stopped")
+    )
     assert device.node.scheduler.capacities.find_first().slowdown.last == 1
     assert runs(device.handle(submit(2, 1.4, ON_DEVICE)))
 
@@ -108,17 +139,32 @@ def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_slowdown() -> N
 def test_nothing_from_upstream_ends_the_devices_computation(status: Status | None) -> None:
     device, run = overdue()
     closed = ConnectionChanged(source="up", change="closed", at_s=1.38)
-    out = device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.38, source="up") if status else closed)
+    out = device.handle(
+        received(Failure(request_id=1, status=status, message=""), at_s=1.38, source="up")
+        if status
+        else closed
+    )
     assert not sent(out, "down")
     assert not runs(out)
-    assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
+    assert (
+        outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status
+        == "ok"
+    )
 
 
 def test_a_broken_answer_from_upstream_does_not_end_the_devices_computation() -> None:
     device, run = overdue()
-    broken = received(Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)), [LOGITS * math.nan], at_s=1.38, source="up")
+    broken = received(
+        Result(request_id=1, exit=1, spans=(Span(dwell_s=0.3),)),
+        [LOGITS * math.nan],
+        at_s=1.38,
+        source="up",
+    )
     assert not sent(device.handle(broken), "down")
-    assert outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status == "ok"
+    assert (
+        outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))).status
+        == "ok"
+    )
 
 
 def test_a_clients_own_decision_is_kept() -> None:
@@ -139,14 +185,22 @@ def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
     full = replace(manifest.variants["fp32"], accuracy={"validation": (0.5, 0.9)})
     fast = replace(full, stage_reference_s=(0.004,) * 3, accuracy={"validation": (0.6, 0.8)})
     useless = replace(full, accuracy={"validation": (0.5, 0.85)})
-    backups = list_backup_decisions(replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless}))
+    backups = list_backup_decisions(
+        replace(manifest, variants={"fp32": full, "int8": fast, "robust": useless})
+    )
     assert [(each.variant, each.exit) for each in backups] == [("fp32", 1), ("int8", 1)]
-    assert [choose_backup([0.3, 0.1], wait_s, left_s) for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))] == [0, 1, 1]
+    assert [
+        choose_backup([0.3, 0.1], wait_s, left_s)
+        for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))
+    ] == [0, 1, 1]
 
 
 def test_a_backup_that_fails_leaves_the_request_waiting() -> None:
     device, run = overdue()
-    assert not sent(device.handle(replace(computed(run.request_id, HEDGE_AT_S, 1.38, []), error="no memory")), "down")
+    assert not sent(
+        device.handle(replace(computed(run.request_id, HEDGE_AT_S, 1.38, []), error="no memory")),
+        "down",
+    )
     outcome = outcome_in(result(device, 1.39))
     assert (outcome.status, outcome.decision) == ("ok", TO_EDGE)
 
@@ -158,9 +212,15 @@ def test_after_a_failed_backup_the_deadline_still_holds() -> None:
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_late_response_does_not_answer_a_later_request_with_the_same_id(is_answered: bool) -> None:
+def test_a_late_response_does_not_answer_a_later_request_with_the_same_id(
+    is_answered: bool,
+) -> None:
     device, run = overdue()
-    outcome_in(device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS])) if is_answered else pass_time(device, 1.38, 1.5))
+    outcome_in(
+        device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))
+        if is_answered
+        else pass_time(device, 1.38, 1.5)
+    )
     (work,) = sent(device.handle(submit(1, 1.51, deadline_s=DEADLINE_S)), "up")
     assert isinstance(work, Work)
     assert not sent(result(device, 1.52), "down")
@@ -178,12 +238,20 @@ def offload(observation: Observation) -> Decision:
     return TO_EDGE if edge.reachable and edge.backlog_s < observation.deadline_s else ON_DEVICE
 
 
-def answer(device: DeviceMachine, request_id: int, status: Status | None, at_s: float) -> list[Instruction]:
-    """The edge's response.  None: logits that are not finite."""
+def answer(
+    device: DeviceMachine, request_id: int, status: Status | None, at_s: float
+) -> list[Instruction]:
+    """The edge's response. None: logits that are not finite."""
     if status not in ("ok", None):
-        return device.handle(received(Failure(request_id=request_id, status=status, message=""), at_s=at_s, source="up"))
+        return device.handle(
+            received(
+                Failure(request_id=request_id, status=status, message=""), at_s=at_s, source="up"
+            )
+        )
     result = Result(request_id=request_id, exit=1, spans=(Span(),))
-    return device.handle(received(result, [LOGITS if status else LOGITS * math.nan], at_s=at_s, source="up"))
+    return device.handle(
+        received(result, [LOGITS if status else LOGITS * math.nan], at_s=at_s, source="up")
+    )
 
 
 @pytest.mark.parametrize("status", ["overload", "deadline", "internal", None])
@@ -197,8 +265,13 @@ def test_the_device_computes_what_the_edge_does_not_answer(status: Status | None
     assert device.node.pipeline.usage.get_usage("").num_requests == 0
 
 
-@pytest.mark.parametrize(("given", "status", "at_s"), [(TO_EDGE, "overload", 1.01), (None, "bad_input", 1.01), (None, "overload", 1.19)])
-def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(given: Decision | None, status: Status, at_s: float) -> None:
+@pytest.mark.parametrize(
+    ("given", "status", "at_s"),
+    [(TO_EDGE, "overload", 1.01), (None, "bad_input", 1.01), (None, "overload", 1.19)],
+)
+def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(
+    given: Decision | None, status: Status, at_s: float
+) -> None:
     device = make_device(fallback=offload)
     report_idle(device)
     device.handle(submit(1, 1.0, given, deadline_s=0.2))
@@ -206,9 +279,12 @@ def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(given: Deci
 
 
 @pytest.mark.parametrize(
-    ("status", "own_factor", "is_avoided"), [("internal", 1, True), (None, 1, True), ("overload", 1, False), (None, math.nan, False)]
+    ("status", "own_factor", "is_avoided"),
+    [("internal", 1, True), (None, 1, True), ("overload", 1, False), (None, math.nan, False)],
 )
-def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(status: Status | None, own_factor: float, is_avoided: bool) -> None:
+def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(
+    status: Status | None, own_factor: float, is_avoided: bool
+) -> None:
     """A busy edge is not faulty, nor is one whose invalid responses the device gets too."""
     device = make_device(fallback=offload)
     for request_id in range(3):
@@ -224,14 +300,21 @@ def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(status: Status |
 
 def test_the_cloud_behind_a_failing_edge_answers_for_a_device_that_is_too_slow() -> None:
     """After three failures, requests go there at once."""
-    device = make_device(fallback=lambda seen: TO_EDGE if seen.nodes[1].backlog_s < seen.deadline_s else decision((0, 0)))
+    device = make_device(
+        fallback=lambda seen: (
+            TO_EDGE if seen.nodes[1].backlog_s < seen.deadline_s else decision((0, 0))
+        )
+    )
     report_idle(device)
     for request_id in range(4):
         out = device.handle(submit(request_id, 1.0, deadline_s=0.02))
         (work,) = sent(answer(device, request_id, None, 1.0) if request_id < 3 else out, "up")
         assert work.decision.cuts == (0, 0)
         result = Result(request_id=request_id, exit=1, spans=(Span(), Span()))
-        assert outcome_in(device.handle(received(result, [LOGITS], at_s=1.0, source="up"))).status == "ok"
+        assert (
+            outcome_in(device.handle(received(result, [LOGITS], at_s=1.0, source="up"))).status
+            == "ok"
+        )
 
 
 def test_an_idle_device_tries_a_refused_request_without_a_reserve() -> None:
@@ -263,25 +346,39 @@ def test_encoded_outputs_fail_only_the_attempt_that_they_belong_to() -> None:
     device = make_device(fallback=offload)
     device.handle(submit(1, 1.0))
     for attempt, num_backups in ((7, 0), (0, 1)):
-        event = received(Result(request_id=1, attempt=attempt, exit=1, spans=()), at_s=1.01, source="up")
-        assert len(runs(device.handle(replace(event, payload=pack([LOGITS], "identity+zstd"))))) == num_backups
+        event = received(
+            Result(request_id=1, attempt=attempt, exit=1, spans=()), at_s=1.01, source="up"
+        )
+        assert (
+            len(runs(device.handle(replace(event, payload=pack([LOGITS], "identity+zstd")))))
+            == num_backups
+        )
 
 
 @pytest.mark.parametrize(
-    ("status", "next_cuts", "has_backup"), [("overload", (1, 3), False), ("overload", (3, 3), True), ("internal", (1, 3), True)]
+    ("status", "next_cuts", "has_backup"),
+    [("overload", (1, 3), False), ("overload", (3, 3), True), ("internal", (1, 3), True)],
 )
-def test_a_late_partitioned_request_does_not_block_the_next_ones(status: Status, next_cuts: tuple[int, int], has_backup: bool) -> None:
+def test_a_late_partitioned_request_does_not_block_the_next_ones(
+    status: Status, next_cuts: tuple[int, int], has_backup: bool
+) -> None:
     device = make_device(fallback=lambda _: decision((1, 3)))
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
-    assert sent(device.handle(replace(computed(run.request_id, 1.0, 1.01, [LOGITS]), exit=None)), "up")
+    assert sent(
+        device.handle(replace(computed(run.request_id, 1.0, 1.01, [LOGITS]), exit=None)), "up"
+    )
     assert runs(device.handle(submit(2, 1.011, decision(next_cuts), deadline_s=2.0)))
-    device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.012, source="up"))
+    device.handle(
+        received(Failure(request_id=1, status=status, message=""), at_s=1.012, source="up")
+    )
     assert device.node.scheduler.queue.num_waiting == has_backup
 
 
 def fail_locally(device: DeviceMachine, request_id: int, **fields: float) -> list[Instruction]:
     (run,) = runs(device.handle(submit(request_id, 1.0, **fields)))
-    return device.handle(replace(computed(run.request_id, 1.0, 1.0, []), error="the provider has failed"))
+    return device.handle(
+        replace(computed(run.request_id, 1.0, 1.0, []), error="the provider has failed")
+    )
 
 
 def test_a_failed_local_attempt_goes_to_a_server() -> None:
@@ -302,7 +399,9 @@ def test_inputs_that_fail_everywhere_open_no_circuit_breaker() -> None:
     for request_id in range(5):
         fail_locally(device, request_id)
         failure = Failure(request_id=request_id, status="internal", message="failed here too")
-        assert outcome_in(device.handle(received(failure, at_s=1.0, source="up"))).status == "internal"
+        assert (
+            outcome_in(device.handle(received(failure, at_s=1.0, source="up"))).status == "internal"
+        )
     assert not device.node.peers.upstream.breakers.list_avoided(1.0)
 
 

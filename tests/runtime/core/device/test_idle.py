@@ -1,4 +1,6 @@
-"""Tests of a device without requests: it sends little, and its first request after the pause is safe."""
+"""Tests of a device without requests: it sends little, and its first request after the pause is
+safe.
+"""
 
 from __future__ import annotations
 
@@ -8,20 +10,43 @@ import pytest
 
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Tick
-from drlctl.runtime.messages import DeviceReport, Message, NodeTelemetry, Observation, Ping, Pong, StatusQuery
-from tests.runtime.protocol_helpers import decision, make_device, pass_time, received, runs, sent, submit, tick
+from drlctl.runtime.messages import (
+    DeviceReport,
+    Message,
+    NodeTelemetry,
+    Observation,
+    Ping,
+    Pong,
+    StatusQuery,
+)
+from tests.runtime.protocol_helpers import (
+    decision,
+    make_device,
+    pass_time,
+    received,
+    runs,
+    sent,
+    submit,
+    tick,
+)
 
 NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
 
 
-def run(device: DeviceMachine, from_s: float, until_s: float, *, edge_answers: bool = True) -> list[Message]:
+def run(
+    device: DeviceMachine, from_s: float, until_s: float, *, edge_answers: bool = True
+) -> list[Message]:
     """All messages to edge and controller."""
     messages, at_s = [], from_s
     while (at_s := max(at_s, device.next_tick_at_s)) < until_s:
         out = device.handle(tick(at_s))
         messages += sent(out, "up") + sent(out, "controller")
         for ping in sent(out, "up") if edge_answers else ():
-            device.handle(received(Pong(sequence=getattr(ping, "sequence", 0), nodes=NODES), at_s=at_s, source="up"))
+            device.handle(
+                received(
+                    Pong(sequence=getattr(ping, "sequence", 0), nodes=NODES), at_s=at_s, source="up"
+                )
+            )
     return messages
 
 
@@ -32,7 +57,7 @@ def seen() -> list[Observation]:
 
 @pytest.fixture
 def idle(seen: list[Observation]) -> DeviceMachine:
-    """A device at 100 s.  Its fallback uses the edge if it may, and it notices a loss after 1 s."""
+    """A device at 100 s. Its fallback uses the edge if it may, and it notices a loss after 1 s."""
 
     def decide(observation: Observation) -> object:
         seen.append(observation)
@@ -59,7 +84,9 @@ def test_an_idle_device_reports_a_lost_edge_within_a_minute() -> None:
     assert (len(report.nodes), report.is_idle) == (1, True)
 
 
-def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(idle: DeviceMachine, seen: list[Observation]) -> None:
+def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(
+    idle: DeviceMachine, seen: list[Observation]
+) -> None:
     assert sent(idle.handle(submit(1, 100.0, deadline_s=5.0)), "up")
     assert max(node.age_s for node in seen[0].nodes) < 0.1
     assert seen[0].links[0].age_s <= 5.0
@@ -78,9 +105,12 @@ def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_costs_no_request(
 
 
 @pytest.mark.parametrize("has_answered", [False, True])
-def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(idle: DeviceMachine, has_answered: bool) -> None:
+def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(
+    idle: DeviceMachine, has_answered: bool
+) -> None:
     idle.handle(received(StatusQuery(request_id=0), at_s=100.0))
-    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))  # only the edge's system has answered
+    # Only the edge's system has answered.
+    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))
     run(idle, 100.0, 100.001, edge_answers=has_answered)
     out = idle.handle(submit(1, 100.001, deadline_s=0.05))
     assert sent(out, "up")

@@ -49,7 +49,9 @@ def test_a_stall_sheds_nothing() -> None:
     assert all(guard.admit(1.0 - index / 20, DEADLINE_S, 1.0 + index / 200) for index in range(20))
 
 
-def send_lagging(device: DeviceMachine, request_id: int, at_s: float, grace_s: float) -> list[Instruction]:
+def send_lagging(
+    device: DeviceMachine, request_id: int, at_s: float, grace_s: float
+) -> list[Instruction]:
     event = submit(request_id, at_s, deadline_s=DEADLINE_S, grace_s=grace_s)
     return device.handle(replace(event, lag_s=0.05))
 

@@ -14,7 +14,14 @@ from drlctl.runtime.core.events import Send
 from drlctl.runtime.messages import Observation, Result, Span, Submit, TensorSpec
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import LOGITS, decision, make_device, received, runs, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    decision,
+    make_device,
+    received,
+    runs,
+    tiny_manifest,
+)
 
 
 @pytest.fixture
@@ -23,17 +30,28 @@ def device() -> DeviceMachine:
     manifest = tiny_manifest()
     outputs = ((TensorSpec(shape=(1, 10_000), dtype="float32"),),) * 2
     variant = replace(manifest.variants["fp32"], varying=True, outputs=outputs)
-    manifest = replace(manifest, own_inputs=(TensorType(name="x", dtype="float32", shape=None),), variants={"fp32": variant})
+    manifest = replace(
+        manifest,
+        own_inputs=(TensorType(name="x", dtype="float32", shape=None),),
+        variants={"fp32": variant},
+    )
     device = make_device(manifest=manifest, fallback=lambda _: decision((0, 3)))
     assert device.node.peers.up is not None
-    assert device.node.peers.up.take_large_probe(np.inf, 1.0), "so no request waits for another probe"
+    assert device.node.peers.up.take_large_probe(np.inf, 1.0), (
+        "so no request waits for another probe"
+    )
     return device
 
 
 def offload(device: DeviceMachine, request_id: int, num_values: int) -> Observation:
     """Submit a packed input, which must leave as it is."""
     payload = pack([np.zeros(num_values, np.float32)], PACKED)
-    out = device.handle(replace(received(Submit(request_id=request_id, model="tiny", deadline_s=60), at_s=1.0), payload=payload))
+    out = device.handle(
+        replace(
+            received(Submit(request_id=request_id, model="tiny", deadline_s=60), at_s=1.0),
+            payload=payload,
+        )
+    )
     assert not runs(out)
     assert payload in [each.payload for each in out if isinstance(each, Send)]
     observation = device.requests[request_id].observation
@@ -49,9 +67,16 @@ def test_a_large_response_counts_before_the_downlink_is_measured(device: DeviceM
     assert device.requests[1].attempts[0].estimate.expected_at_s > 1.0 + 2.0
 
 
-@pytest.mark.parametrize(("measured_bytes", "measured_s", "expected_s"), [(2e6, 0.02, 0.08), (2e6, 0.0, 8.0), (1e4, 1e-4, 8.0)])
-def test_only_a_recent_large_response_predicts_a_much_larger_one(measured_bytes: float, measured_s: float, expected_s: float) -> None:
-    link = replace(UNKNOWN_LINK, rate_bytes_per_s=5e5, response_bytes=measured_bytes, response_s=measured_s)
+@pytest.mark.parametrize(
+    ("measured_bytes", "measured_s", "expected_s"),
+    [(2e6, 0.02, 0.08), (2e6, 0.0, 8.0), (1e4, 1e-4, 8.0)],
+)
+def test_only_a_recent_large_response_predicts_a_much_larger_one(
+    measured_bytes: float, measured_s: float, expected_s: float
+) -> None:
+    link = replace(
+        UNKNOWN_LINK, rate_bytes_per_s=5e5, response_bytes=measured_bytes, response_s=measured_s
+    )
     assert assume_downlink(link, 8_000_000).expect_response_s(8e6) == pytest.approx(expected_s)
 
 

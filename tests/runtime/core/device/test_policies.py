@@ -78,7 +78,9 @@ def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Ins
 
 
 def finish(device: DeviceMachine, request_id: int, at_s: float) -> tuple[Outcome, DeviceReport]:
-    (outcome,) = sent(device.handle(computed(request_id, at_s + 0.002, at_s + 0.1, [LOGITS])), "down")
+    (outcome,) = sent(
+        device.handle(computed(request_id, at_s + 0.002, at_s + 0.1, [LOGITS])), "down"
+    )
     (report,) = sent(device.handle(tick(at_s + 0.1)), "controller")
     return outcome, report
 
@@ -102,18 +104,26 @@ def test_the_policy_decides_without_a_question_and_the_report_says_so() -> None:
         (FixedPolicy("a", decision((0, 9))), "bad_decision", EARLY),
     ],
 )
-def test_a_rule_in_place_of_the_policy_counts_as_the_fallback(policy: FixedPolicy, reason: str, taken: Decision) -> None:
+def test_a_rule_in_place_of_the_policy_counts_as_the_fallback(
+    policy: FixedPolicy, reason: str, taken: Decision
+) -> None:
     device = make_device(controller=True, policy=policy)
     device.handle(submit(1, 1.0))
     outcome, report = finish(device, 1, 1.0)
-    assert (outcome.decided_by, outcome.decision, report.origins[0].reason) == ("fallback", taken, reason)
+    assert (outcome.decided_by, outcome.decision, report.origins[0].reason) == (
+        "fallback",
+        taken,
+        reason,
+    )
     assert device.node.counters["fallbacks"] == 1
 
 
 def test_the_client_of_an_episode_is_asked() -> None:
     device = make_device(controller=True, policy=FixedPolicy("a"))
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0))
-    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
+    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [
+        Observation
+    ]
 
 
 def test_in_an_episode_the_policy_decides_and_learns_but_nothing_is_reported() -> None:
@@ -121,19 +131,40 @@ def test_in_an_episode_the_policy_decides_and_learns_but_nothing_is_reported() -
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0), at_s=1.0))
     device.handle(submit(1, 1.0))
     outcome, report = finish(device, 1, 1.0)
-    assert (outcome.decided_by, report.ended, policy.observed) == ("policy", (), (policy.seen.request_id,))
+    assert (outcome.decided_by, report.ended, policy.observed) == (
+        "policy",
+        (),
+        (policy.seen.request_id,),
+    )
 
 
 def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
     models = HostedModels([tiny_manifest(), replace(tiny_manifest(), model="other")])
-    first, second = FixedPolicy("a", ON_DEVICE), FixedPolicy("b", replace(ON_DEVICE, model="other"), failure="it is broken")
+    first, second = (
+        FixedPolicy("a", ON_DEVICE),
+        FixedPolicy("b", replace(ON_DEVICE, model="other"), failure="it is broken"),
+    )
     release = HeldRelease(None, models.in_use, {"tiny": first, "other": second})
     power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
     up = Connection(period_s=0.1, timeout_s=1.0)
-    device = device_of(make_spec("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    device = device_of(
+        make_spec("device"),
+        models,
+        up,
+        max_in_flight=9,
+        decision_budget_s=0.02,
+        release=release,
+        **power,
+    )
     hear_from_upstream(device, 0.9)
     device.handle(event := submit(1, 1.0))
     device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
-    assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])
-    assert (second.seen.model, second.seen.num_in_flight, device.node.counters["fallbacks"]) == ("other", 1, 0)
+    assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx(
+        [0.0, 0.031]
+    )
+    assert (second.seen.model, second.seen.num_in_flight, device.node.counters["fallbacks"]) == (
+        "other",
+        1,
+        0,
+    )
     assert device.status(0, 1.0).policy.failure == "it is broken"

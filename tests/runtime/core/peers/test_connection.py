@@ -20,7 +20,9 @@ def connection() -> Connection:
 
 def give(up: Connection, request_id: int, at_s: float) -> int:
     """Send work with a tensor, and return its size."""
-    return up.send_payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s).num_bytes
+    return up.send_payload(
+        request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s
+    ).num_bytes
 
 
 def probes(sends: list[Send]) -> list[Ping]:
@@ -89,17 +91,27 @@ def test_a_delay_longer_than_the_timeout_is_measured() -> None:
         up.tick(1.0 + tenth / 10)
     message, _ = from_frames(first.frames)
     assert isinstance(message, Ping)
-    assert not up.on_pong(Pong(sequence=message.sequence, nodes=()), 2.2), "it answers a ping, no probe"
+    assert not up.on_pong(Pong(sequence=message.sequence, nodes=()), 2.2), (
+        "it answers a ping, no probe"
+    )
     assert up.estimate.delay_s == pytest.approx(0.6)
 
 
-def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = range(0)) -> float | None:
-    """Tick each 5 ms, except in the milliseconds `busy`. Pings are answered until `answer_until_s`. Returns when the node is lost."""
+def listen(
+    up: Connection, until_s: float, answer_until_s: float, busy: range = range(0)
+) -> float | None:
+    """Tick each 5 ms, except in the milliseconds `busy`.
+
+    Pings are answered until `answer_until_s`. Returns when the node is lost.
+    """
     for at_ms in range(0, int(until_s * 1000), 5):
         if at_ms in busy:
             continue
         at_s = 1.0 + at_ms / 1000
-        if any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s)) and at_s <= 1.0 + answer_until_s:
+        if (
+            any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s))
+            and at_s <= 1.0 + answer_until_s
+        ):
             up.note_message(at_s)
         if at_ms and not up.is_reachable:
             return at_s - 1.0
@@ -125,7 +137,12 @@ def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
         while pings and not 2000 < at_ms < 4000:
             up.note_message(at_ms / 1000)
             up.on_pong(Pong(sequence=pings.pop(0), nodes=()), at_ms / 1000)
-    assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost", "a node is reachable"]
+
+    assert [note.text for note in up.take_notes()] == [
+        "a node is reachable",
+        "a node is lost",
+        "a node is reachable",
+    ]
     assert up.estimate.deviation_s < 0.01
 
 

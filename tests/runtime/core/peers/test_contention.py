@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.core.peers.contention import RecentJobs, add_job, compute_contention, compute_mean_jobs
+from drlctl.runtime.core.peers.contention import (
+    RecentJobs,
+    add_job,
+    compute_contention,
+    compute_mean_jobs,
+)
 from drlctl.runtime.core.peers.downstream import Downstream
 
 
 def test_the_mean_number_follows_littles_law() -> None:
-    """200 jobs a second that stay for 30 ms are 6 jobs.  After a pause of one time constant, 1 / e of them is left."""
+    """200 jobs a second that stay for 30 ms are 6 jobs.
+
+    After a pause of one time constant, 1 / e of them is left.
+    """
     jobs = RecentJobs(memory_s=1.0)
     for number in range(2001):
         add_job(jobs, 0.03, number / 200)
@@ -29,7 +37,9 @@ def serving(*peers: bytes) -> Downstream:
 
 def test_a_node_is_told_the_share_of_the_other_nodes() -> None:
     down = serving(b"a", b"b", b"b")
-    assert [down.compute_others_share(peer, 1.0) for peer in (b"a", b"b")] == pytest.approx([2 / 4, 1 / 4])
+    assert [down.compute_others_share(peer, 1.0) for peer in (b"a", b"b")] == pytest.approx(
+        [2 / 4, 1 / 4]
+    )
     assert compute_mean_jobs(down.jobs, 1.0) == pytest.approx(3 * 0.4 / 0.8)
     assert down.compute_others_share(b"a", 60.0) < 1e-9
 
@@ -39,7 +49,7 @@ def test_own_jobs_and_those_of_clients_are_no_contention() -> None:
 
 
 def test_a_node_is_told_how_many_others_send_heartbeats() -> None:
-    """A window is 0.2 s.  A node counts once in it, and a silent node until the end of the next."""
+    """A window is 0.2 s. A node counts once in it, and a silent node until the end of the next."""
     down = serving()
     heartbeats = [(b"a", 1.01), (b"a", 1.05), (b"b", 1.1), (b"a", 1.25), (b"a", 1.45)]
     assert [down.count_others(*heartbeat) for heartbeat in heartbeats] == [0, 0, 1, 1, 0]

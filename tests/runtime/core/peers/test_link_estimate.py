@@ -30,16 +30,24 @@ def measured() -> LinkEstimate:
 
 
 def test_an_acknowledgement_is_late_by_hand() -> None:
-    """It is due after the round trip and the sending time, and that of a queued payload one sending time after the one before."""
+    """It is due after the round trip and the sending time, and that of a queued payload one sending
+    time after the one before.
+    """
     link = measured()
-    assert [expect_queue(link, [Transfer(100_000, 1.0)], at_s)[1] for at_s in (1.4, 1.5)] == pytest.approx([0.0, 0.08])
-    assert [expect_queue(link, [Transfer(100_000, 2.0)], at_s)[1] for at_s in (2.2, 2.3)] == pytest.approx([0.0, 0.08])
+    assert [
+        expect_queue(link, [Transfer(100_000, 1.0)], at_s)[1] for at_s in (1.4, 1.5)
+    ] == pytest.approx([0.0, 0.08])
+    assert [
+        expect_queue(link, [Transfer(100_000, 2.0)], at_s)[1] for at_s in (2.2, 2.3)
+    ] == pytest.approx([0.0, 0.08])
     assert expect_queue(link, [], 9.0) == (0.0, 0.0)
 
 
 def test_only_what_has_not_left_counts_as_a_wait() -> None:
     link, transfers = measured(), [Transfer(50_000, 1.3), Transfer(50_000, 1.35)]
-    assert [estimate_until_sent_s(link, transfers, at_s) for at_s in (1.35, 1.45, 1.51)] == pytest.approx([0.15, 0.05, 0.0])
+    assert [
+        estimate_until_sent_s(link, transfers, at_s) for at_s in (1.35, 1.45, 1.51)
+    ] == pytest.approx([0.15, 0.05, 0.0])
     assert estimate_until_ack_s(link, transfers, 25_000, 1.45) == pytest.approx(0.05 + 0.05 + 0.02)
 
 
@@ -59,8 +67,14 @@ def test_pings_behind_uploads_do_not_lengthen_the_delay() -> None:
     assert link.delay_s == 0.02
 
 
-@given(rate=st.floats(1e4, 1e7), delay_s=st.floats(0.0, 0.05), sizes=st.lists(st.integers(2000, 60000), min_size=1, max_size=8))
-def test_the_rate_comes_from_acknowledgements(rate: float, delay_s: float, sizes: list[int]) -> None:
+@given(
+    rate=st.floats(1e4, 1e7),
+    delay_s=st.floats(0.0, 0.05),
+    sizes=st.lists(st.integers(2000, 60000), min_size=1, max_size=8),
+)
+def test_the_rate_comes_from_acknowledgements(
+    rate: float, delay_s: float, sizes: list[int]
+) -> None:
     """The rate is estimated from pings and acknowledgements."""
     link = LinkEstimate()
     on_pong(link, 2 * delay_s, True)
@@ -83,7 +97,7 @@ def test_delay_estimate_follows_the_smallest_ping() -> None:
 
 
 def test_small_payloads_do_not_replace_a_recent_rate() -> None:
-    """One packet passes a slow link's token bucket at once.  A slow one asks for a probe."""
+    """One packet passes a slow link's token bucket at once. A slow one asks for a probe."""
     link = LinkEstimate()
     for at_s, num_bytes, duration_s, rate, has_dropped in (
         (0, 5000, 0.05, 1e5, False),
@@ -106,13 +120,19 @@ def test_scheduling_delays_of_single_packets_do_not_make_a_lan_slow() -> None:
 
 
 def estimates(times_s: list[float], jitter_s: float = 0.005) -> list[float]:
-    """The estimated sending times of 15 kB after payloads that took these, three a second, with round trips around 30 ms."""
+    """The estimated sending times of 15 kB after payloads that took these, three a second, with
+    round trips around 30 ms.
+    """
     rng, link, found = np.random.default_rng(0), LinkEstimate(), []
     for number, sending_s in enumerate(times_s):
         for _ in range(3):
             on_pong(link, 0.03 + rng.uniform(-jitter_s, jitter_s), True)
         on_pong(link, 0.03 + sending_s, False)
-        on_ack(link, Transfer(15_000, number / 3), number / 3 + sending_s + 0.03 + rng.uniform(-jitter_s, jitter_s))
+        on_ack(
+            link,
+            Transfer(15_000, number / 3),
+            number / 3 + sending_s + 0.03 + rng.uniform(-jitter_s, jitter_s),
+        )
         found.append(15_000 / link.rate_bytes_per_s)
     return found
 
@@ -126,10 +146,18 @@ def test_jitter_is_averaged_away(sending_s: float) -> None:
 
 @pytest.mark.parametrize(
     ("then_s", "expected_s"),
-    [([0.22, 0.02], [0.02, 0.02]), ([0.22, 0.22], [0.02, 0.22]), ([0.32], [0.02]), ([0.34], [0.34]), ([0.002], [0.002])],
+    [
+        ([0.22, 0.02], [0.02, 0.02]),
+        ([0.22, 0.22], [0.02, 0.22]),
+        ([0.32], [0.02]),
+        ([0.34], [0.34]),
+        ([0.002], [0.002]),
+    ],
     ids=["a lost packet", "a drop", "at most a lost packet", "more than that", "a rise"],
 )
-def test_a_sudden_change_counts_unless_one_lost_packet_explains_it(then_s: list[float], expected_s: list[float]) -> None:
+def test_a_sudden_change_counts_unless_one_lost_packet_explains_it(
+    then_s: list[float], expected_s: list[float]
+) -> None:
     assert estimates([0.02] * 20 + then_s, jitter_s=0.0)[20:] == pytest.approx(expected_s)
 
 
@@ -153,7 +181,9 @@ def test_one_probe_corrects_the_rate_of_an_outage(pause_s: float) -> None:
 
 def test_a_larger_payload_needs_longer_but_not_a_second_round_trip() -> None:
     link = LinkEstimate(delay_s=0.025, last_bytes=50_000, last_s=0.5, acknowledged_at_s=1.0)
-    assert [estimate_sending_s(link, size, 1.0) for size in (25_000, 100_000)] == pytest.approx([0.25, 0.9])
+    assert [estimate_sending_s(link, size, 1.0) for size in (25_000, 100_000)] == pytest.approx(
+        [0.25, 0.9]
+    )
 
 
 @pytest.mark.parametrize(("round_trip_s", "is_paused"), [(0.045, False), (0.1, True)])
@@ -171,4 +201,6 @@ def test_responses_that_queue_on_the_downlink_must_leave_earlier() -> None:
     date_receipt(link, 0.0, 0, 2.0)
     for _ in range(100):
         date_receipt(link, 0.0, 5000, 2.03)
-    assert convert_deadline_s(link, 3.0, response_s=0.005, slack_s=0.5) == pytest.approx(0.97, abs=1e-4)
+    assert convert_deadline_s(link, 3.0, response_s=0.005, slack_s=0.5) == pytest.approx(
+        0.97, abs=1e-4
+    )

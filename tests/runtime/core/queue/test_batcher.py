@@ -24,16 +24,25 @@ def affine(rows: int) -> float:
 
 def make_queue(tenants: str = "ab", **batching: float) -> OneModelQueue:
     """A large queue of tenants with equal weights and batches with affine cost."""
-    config = TenancyConfig(tenants=tuple(TenantConfig(name=name, max_waiting=100) for name in tenants), admission=False)
+    config = TenancyConfig(
+        tenants=tuple(TenantConfig(name=name, max_waiting=100) for name in tenants), admission=False
+    )
     return OneModelQueue(100, config, BatchingConfig(**batching))  # type: ignore[arg-type]
 
 
 def offer(
-    queue: OneModelQueue, jobs: list[tuple[str, Segment | None]], left_s: float = math.inf, at_s: float = 0.0, first_id: int = 0
+    queue: OneModelQueue,
+    jobs: list[tuple[str, Segment | None]],
+    left_s: float = math.inf,
+    at_s: float = 0.0,
+    first_id: int = 0,
 ) -> None:
     """Offer jobs of 1 s for these tenants, numbered in order."""
     for number, (tenant, key) in enumerate(jobs, first_id):
-        assert queue.offer_job(run(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key) is None
+        assert (
+            queue.offer_job(run(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key)
+            is None
+        )
 
 
 def start(queue: OneModelQueue, at_s: float = 0.0) -> list[int]:
@@ -46,7 +55,9 @@ def test_same_keys_run_together_up_to_the_limit() -> None:
     queue = make_queue(max_batch=3)
     offer(queue, [("a", KEY)] * 5)
     assert start(queue) == [0, 1, 2]
-    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + 2 * 0.6), "a new job joins the second batch"
+    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + 2 * 0.6), (
+        "a new job joins the second batch"
+    )
     queue.finished()
     assert start(queue, 2.2) == [3, 4]
 
@@ -159,11 +170,23 @@ def test_clearing_drops_waiting_jobs() -> None:
 JOBS = st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from([KEY, OTHER])), max_size=30)
 
 
-@given(JOBS, st.integers(1, 6), st.sampled_from([0.0, 0.6, 1.2, 3.0]), st.floats(0, 20), st.sampled_from([0.0, 0.2, 5.0]))
+@given(
+    JOBS,
+    st.integers(1, 6),
+    st.sampled_from([0.0, 0.6, 1.2, 3.0]),
+    st.floats(0, 20),
+    st.sampled_from([0.0, 0.2, 5.0]),
+)
 def test_a_new_job_waits_for_one_batch_per_tenant(
-    jobs: list[tuple[str, Segment]], max_batch: int, max_stretch_s: float, at_s: float, credit_s: float
+    jobs: list[tuple[str, Segment]],
+    max_batch: int,
+    max_stretch_s: float,
+    at_s: float,
+    credit_s: float,
 ) -> None:
-    """An idle tenant's new job waits at most for the running batch and one batch of each other tenant."""
+    """An idle tenant's new job waits at most for the running batch and one batch of each other
+    tenant.
+    """
     arrivals = [Arrival(at_s=0.0, seconds=1.0, tenant=name, key=key) for name, key in jobs]
     arrivals.append(Arrival(at_s=at_s, seconds=1.0, tenant="new"))
     tenants = tuple(TenantConfig(name=name, max_waiting=100) for name in ("a", "b", "c", "new"))
@@ -172,7 +195,12 @@ def test_a_new_job_waits_for_one_batch_per_tenant(
     fates = simulate(OneModelQueue(100, config, batching), arrivals, lambda rows: affine(len(rows)))
     (own,) = [fate for fate in fates if fate.arrival.tenant == "new"]
     running_s = max(
-        [fate.ended_at_s - at_s for fate in fates if fate.started_at_s <= at_s < fate.ended_at_s and fate is not own], default=0.0
+        [
+            fate.ended_at_s - at_s
+            for fate in fates
+            if fate.started_at_s <= at_s < fate.ended_at_s and fate is not own
+        ],
+        default=0.0,
     )
     assert own.wait_s <= running_s + 2 * (1.0 + max_stretch_s) + 1e-6
     for fate in fates:
@@ -183,7 +211,17 @@ def test_a_new_job_waits_for_one_batch_per_tenant(
 @given(JOBS, st.integers(1, 6))
 def test_batching_never_takes_longer(jobs: list[tuple[str, Segment]], max_batch: int) -> None:
     """With batching, all work is completed no later than without."""
-    arrivals = [Arrival(at_s=index / 4, seconds=1.0, tenant=name, key=key) for index, (name, key) in enumerate(jobs)]
+    arrivals = [
+        Arrival(at_s=index / 4, seconds=1.0, tenant=name, key=key)
+        for index, (name, key) in enumerate(jobs)
+    ]
     plain = simulate(make_queue("abc"), arrivals, lambda rows: affine(len(rows)))
-    fates = simulate(make_queue("abc", max_batch=max_batch, max_stretch_s=9.0), arrivals, lambda rows: affine(len(rows)))
-    assert max((fate.ended_at_s for fate in fates), default=0) <= max((fate.ended_at_s for fate in plain), default=0) + 1e-9
+    fates = simulate(
+        make_queue("abc", max_batch=max_batch, max_stretch_s=9.0),
+        arrivals,
+        lambda rows: affine(len(rows)),
+    )
+    assert (
+        max((fate.ended_at_s for fate in fates), default=0)
+        <= max((fate.ended_at_s for fate in plain), default=0) + 1e-9
+    )

@@ -37,7 +37,9 @@ def measure(site: SiteSpec) -> Capacity:
     ],
     ids=["gpu", "time-sliced gpu", "cpu", "backend"],
 )
-def test_overload_sets_the_workers_and_not_the_slowdown(edge: Hardware, useful_workers: range) -> None:
+def test_overload_sets_the_workers_and_not_the_slowdown(
+    edge: Hardware, useful_workers: range
+) -> None:
     capacity = measure(SiteSpec((130,), 0.3, edge, duration_s=2))
     assert capacity.num_workers in useful_workers
     assert capacity.slowdown.last == pytest.approx(edge.slowdown, rel=0.25)
@@ -53,7 +55,10 @@ def test_a_stall_is_forgotten_within_two_seconds() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_serial_accelerator_on_a_busy_host_does_not_look_parallel(seed: int) -> None:
-    """A job takes 10 ms on the accelerator. Before that, it decodes and sometimes waits for a core."""
+    """A job takes 10 ms on the accelerator.
+
+    Before that, it decodes and sometimes waits for a core.
+    """
     rng = random.Random(seed)
     capacity = Capacity(16, "cuda", is_fixed=False)
     capacity.assume(Speed((("fp32", 1.0),)))
@@ -99,7 +104,9 @@ def test_batches_grow_while_that_pays(fixed_fraction: float, expected: tuple[int
 
 
 @pytest.mark.parametrize(("fixed_fraction", "pays"), [(0.0, False), (0.5, True)])
-def test_noise_does_not_decide_whether_an_accelerator_batches(fixed_fraction: float, pays: bool) -> None:
+def test_noise_does_not_decide_whether_an_accelerator_batches(
+    fixed_fraction: float, pays: bool
+) -> None:
     rng = random.Random(0)
 
     def time_batch_s(size: int) -> float:
@@ -113,7 +120,9 @@ def test_noise_does_not_decide_whether_an_accelerator_batches(fixed_fraction: fl
     ("setting", "measured", "expected"),
     [(None, 8, 8), (4, 8, 4), (16, 8, 8), (16, 1, 16), (1, 8, 1)],
 )
-def test_a_setting_limits_or_forces_batches(setting: int | None, measured: int, expected: int) -> None:
+def test_a_setting_limits_or_forces_batches(
+    setting: int | None, measured: int, expected: int
+) -> None:
     assert _choose_max_batch(setting, Speed(max_batch=measured)) == expected
 
 

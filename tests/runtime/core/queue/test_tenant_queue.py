@@ -37,9 +37,14 @@ STEPS = st.lists(
 
 
 @given(STEPS, st.integers(1, 6), CREDITS)
-def test_jobs_that_keep_their_place_are_served_in_order(steps: list[tuple[object, ...]], max_waiting: int, credit_s: float) -> None:
+def test_jobs_that_keep_their_place_are_served_in_order(
+    steps: list[tuple[object, ...]], max_waiting: int, credit_s: float
+) -> None:
     """With one tenant, the queue then equals a FIFO queue."""
-    plain, queue = FifoQueue(max_waiting), OneModelQueue(max_waiting, TenancyConfig(credit_s=credit_s, admission=False))
+    plain, queue = (
+        FifoQueue(max_waiting),
+        OneModelQueue(max_waiting, TenancyConfig(credit_s=credit_s, admission=False)),
+    )
     at_s = 0.0
     for number, (kind, seconds, *rest) in enumerate(steps):
         assert isinstance(seconds, float)
@@ -59,6 +64,7 @@ def test_jobs_that_keep_their_place_are_served_in_order(steps: list[tuple[object
         else:
             plain.clear_waiting()
             queue.clear_waiting()
+
         at_s += seconds if kind in ("start", "finish") else 0.0
         assert queue.num_waiting == plain.num_waiting
         assert queue.backlog_s(at_s) == queue.estimate_wait_s("", at_s) == plain.backlog_s(at_s)
@@ -83,14 +89,19 @@ CONFIGS = st.builds(
         (
             TenantConfig(name="a", weight=3),
             TenantConfig(name="b", rate_s_per_s=0.5, burst_s=4.0),
-            TenantConfig(name="c", rate_requests_per_s=1.0, burst_requests=3.0, deadline_s=3.0, max_waiting=2),
+            TenantConfig(
+                name="c", rate_requests_per_s=1.0, burst_requests=3.0, deadline_s=3.0, max_waiting=2
+            ),
         )
     ),
     admission=st.booleans(),
     credit_s=CREDITS,
 )
 BATCHING = st.builds(
-    BatchingConfig, max_batch=st.integers(1, 5), max_hold_s=st.sampled_from([0.0, 0.5]), max_stretch_s=st.sampled_from([0.0, 0.7, 9.0])
+    BatchingConfig,
+    max_batch=st.integers(1, 5),
+    max_hold_s=st.sampled_from([0.0, 0.5]),
+    max_stretch_s=st.sampled_from([0.0, 0.7, 9.0]),
 )
 
 
@@ -101,47 +112,77 @@ def affine(rows: int) -> float:
 
 def ends(fate: Fate) -> list[bool]:
     """Whether the job was refused, expired or started."""
-    return [fate.refused is not None, not math.isnan(fate.expired_at_s), not math.isnan(fate.started_at_s)]
+    return [
+        fate.refused is not None,
+        not math.isnan(fate.expired_at_s),
+        not math.isnan(fate.started_at_s),
+    ]
 
 
 @given(ARRIVALS, CONFIGS, BATCHING, st.integers(1, 12))
-def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfig, batching: BatchingConfig, max_waiting: int) -> None:
+def test_each_job_ends_in_one_way(
+    arrivals: list[Arrival], tenancy: TenancyConfig, batching: BatchingConfig, max_waiting: int
+) -> None:
     """Each job is either refused, expired or started, and never starts late."""
     queue = OneModelQueue(max_waiting, tenancy, batching)
     fates = simulate(queue, arrivals, lambda rows: affine(len(rows)))
     assert queue.num_waiting == 0
-    assert queue.list_backlogs() == tuple(TenantBacklog(tenant=name, num_waiting=0, backlog_s=0.0) for name in "abc")
+    assert queue.list_backlogs() == tuple(
+        TenantBacklog(tenant=name, num_waiting=0, backlog_s=0.0) for name in "abc"
+    )
     for fate in fates:
         assert sum(ends(fate)) == 1
         assert (fate.refused == "unknown_tenant") == (fate.arrival.tenant == "stranger")
         assert not fate.started_at_s >= fate.arrival.at_s + fate.arrival.left_s
         assert fate.num_together <= batching.max_batch
+
     for name in "abc":
         started = [fate for fate in fates if fate.arrival.tenant == name and ends(fate)[2]]
         for first, second in itertools.permutations(started, 2):
-            if first.num_together == 1 and second.arrival.at_s < first.started_at_s < second.started_at_s:
-                assert first.arrival.at_s + first.arrival.left_s <= second.arrival.at_s + second.arrival.left_s, "earliest deadline first"
+            if (
+                first.num_together == 1
+                and second.arrival.at_s < first.started_at_s < second.started_at_s
+            ):
+                assert (
+                    first.arrival.at_s + first.arrival.left_s
+                    <= second.arrival.at_s + second.arrival.left_s
+                ), "earliest deadline first"
 
 
 @given(ARRIVALS, BATCHING)
 def test_batches_make_nobody_late(arrivals: list[Arrival], batching: BatchingConfig) -> None:
     """A batch ends before the deadlines of all its jobs."""
-    tenancy = TenancyConfig(tenants=tuple(TenantConfig(name=name) for name in ("a", "b", "c", "stranger")))
-    fates = simulate(OneModelQueue(100, tenancy, batching), arrivals, lambda rows: affine(len(rows)))
+    tenancy = TenancyConfig(
+        tenants=tuple(TenantConfig(name=name) for name in ("a", "b", "c", "stranger"))
+    )
+    fates = simulate(
+        OneModelQueue(100, tenancy, batching), arrivals, lambda rows: affine(len(rows))
+    )
     for fate in fates:
         if fate.num_together > 1:
-            assert fate.ended_at_s <= fate.arrival.at_s + fate.arrival.left_s - fate.arrival.remainder_s + 1e-9
+            assert (
+                fate.ended_at_s
+                <= fate.arrival.at_s + fate.arrival.left_s - fate.arrival.remainder_s + 1e-9
+            )
 
 
 @given(ARRIVALS, SECONDS)
 def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival], left_s: float) -> None:
-    """With equal deadlines, no job overtakes. So admission control refuses exactly the jobs that would wait too long."""
-    alone = [Arrival(at_s=item.at_s, seconds=item.seconds, left_s=left_s, remainder_s=item.remainder_s) for item in arrivals]
+    """With equal deadlines, no job overtakes.
+
+    So admission control refuses exactly the jobs that would wait too long.
+    """
+    alone = [
+        Arrival(at_s=item.at_s, seconds=item.seconds, left_s=left_s, remainder_s=item.remainder_s)
+        for item in arrivals
+    ]
     fates = simulate(OneModelQueue(100), alone)
     free_at_s = 0.0
     for fate in fates:
         arrival = fate.arrival
-        in_time = max(0.0, free_at_s - arrival.at_s) <= compute_max_wait_s(arrival.left_s - arrival.seconds - arrival.remainder_s)
+        in_time = max(0.0, free_at_s - arrival.at_s) <= compute_max_wait_s(
+            arrival.left_s - arrival.seconds - arrival.remainder_s
+        )
         assert (fate.refused is None) == in_time
         if in_time:
             assert fate.started_at_s == max(free_at_s, arrival.at_s)
@@ -179,7 +220,11 @@ def test_tenants_objective_refuses_before_its_deadline() -> None:
     """A job is refused if it would miss the tenant's latency objective."""
     tenancy = TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=2.5),))
     queue = OneModelQueue(10, tenancy)
-    assert [reason(queue.offer_job(run(number), 1.0, 1e9, at_s=0.0)) for number in range(3)] == [None, None, "wait"]
+    assert [reason(queue.offer_job(run(number), 1.0, 1e9, at_s=0.0)) for number in range(3)] == [
+        None,
+        None,
+        "wait",
+    ]
 
 
 def test_expired_jobs_are_not_charged() -> None:
@@ -205,5 +250,6 @@ def test_clearing_begins_anew() -> None:
     assert queue.backlog_s(1.0) == 4.0
     for number, tenant in enumerate("ab", 2):
         assert queue.offer_job(run(number), 5.0, math.inf, at_s=1.0, tenant=tenant) is None
+
     queue.finished()
     assert queue.start(5.0) == ([run(2)], [])

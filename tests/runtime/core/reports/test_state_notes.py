@@ -31,5 +31,7 @@ def test_requests_that_are_decided_again_are_counted() -> None:
 def test_a_decision_beyond_the_privacy_limit_is_logged_once() -> None:
     """A policy that ignores the limit does not fill the log."""
     notes = StateNotes()
-    assert texts(notes, 1.0, over_max_similarity=1) == ["decisions that exceed max_similarity are not carried out"]
+    assert texts(notes, 1.0, over_max_similarity=1) == [
+        "decisions that exceed max_similarity are not carried out"
+    ]
     assert texts(notes, 2.0, over_max_similarity=9) == []

@@ -1,4 +1,6 @@
-"""Tests of what a device knows beyond heartbeats: trends, queues in receipts, late acknowledgements and the load of others."""
+"""Tests of what a device knows beyond heartbeats: trends, queues in receipts, late acknowledgements
+and the load of others.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +18,15 @@ from drlctl.runtime.messages import NodeTelemetry, Pong, Receipt, Trends
 
 
 def test_trends_by_hand() -> None:
-    """The first requests have equal weights, and the first one's deadline is forgotten with the first real gap."""
+    """The first requests have equal weights, and the first one's deadline is forgotten with the
+    first real gap.
+    """
     trends = Trends()
     for sample in ((9.0, 100.0, 0.1, 0.0), (1.0, 400.0, 0.2, 0.3), (4.0, 200.0, 0.6, 0.9)):
         trends = advance_trends(trends, *sample)
-    assert msgspec.structs.astuple(trends) == pytest.approx((3, 2.0, 2.0, 200.0, (0 + 200 / 600 + 0) / 3, 0.3, 0.4), rel=1e-3)
+    assert msgspec.structs.astuple(trends) == pytest.approx(
+        (3, 2.0, 2.0, 200.0, (0 + 200 / 600 + 0) / 3, 0.3, 0.4), rel=1e-3
+    )
 
 
 def test_a_burst_shows_in_the_recent_gap_first() -> None:
@@ -32,7 +38,9 @@ def test_a_burst_shows_in_the_recent_gap_first() -> None:
 
 
 @given(st.lists(st.tuples(*[st.floats(0, 1e300)] * 4), max_size=40))
-def test_trends_of_any_reports_are_a_valid_message(samples: list[tuple[float, float, float, float]]) -> None:
+def test_trends_of_any_reports_are_a_valid_message(
+    samples: list[tuple[float, float, float, float]],
+) -> None:
     """Zeros and absurd values leave every field in its range."""
     trends = Trends()
     for sample in samples:
@@ -51,12 +59,21 @@ def test_an_absurd_report_is_forgotten() -> None:
 def test_the_latest_report_of_a_queue_counts() -> None:
     """A receipt replaces the edge's queue and not the cloud's, until the next heartbeat."""
     up = Connection(period_s=1.0, timeout_s=10.0)
-    pong = Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5), NodeTelemetry(tier="cloud", backlog_s=0.1)))
+    pong = Pong(
+        sequence=1,
+        nodes=(
+            NodeTelemetry(tier="edge", backlog_s=0.5),
+            NodeTelemetry(tier="cloud", backlog_s=0.1),
+        ),
+    )
     up.note_message(1.0)
     up.on_pong(pong, 1.0)
     up.on_receipt(Receipt(at_s=70.0, backlog_s=0.2, num_waiting=3, slowdown=0.0), 100, 1.5)
     up.on_ack(8, 1.6)
-    assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.get_telemetry(1.75)] == [(0.2, 3, 0.25), (0.1, 0, 0.75)]
+    assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.get_telemetry(1.75)] == [
+        (0.2, 3, 0.25),
+        (0.1, 0, 0.75),
+    ]
     up.on_pong(pong, 2.0)
     assert up.get_telemetry(2.0) == pong.nodes
 
@@ -68,6 +85,8 @@ def test_each_device_learns_the_load_of_the_others() -> None:
         down.register(peer, 0.0)
     for peer, work_s in ((b"a", 0.1), (b"b", 0.2), (b"client", 0.05)):
         down.count_work(peer, work_s, 0.0, 0.0)
-    assert [down.measure_others_load(peer, 0.5, is_probe=False) for peer in (b"a", b"b")] == pytest.approx([0.5, 0.3])
+    assert [
+        down.measure_others_load(peer, 0.5, is_probe=False) for peer in (b"a", b"b")
+    ] == pytest.approx([0.5, 0.3])
     assert down.measure_others_load(b"a", 0.6, is_probe=True) == pytest.approx(0.5)
     assert down.measure_others_load(b"a", 1.0, is_probe=False) == 0.0

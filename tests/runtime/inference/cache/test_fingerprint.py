@@ -37,9 +37,14 @@ def test_differing_bits_measure_the_angle(degrees: int) -> None:
     first = np.array([1, -1, 0, 0], dtype=np.float32)
     second = np.cos(radians) * first + np.sin(radians) * np.array([0, 0, 1, -1], dtype=np.float32)
     sketcher = Sketcher([TensorSpec(shape=(4,), dtype="float32")])
-    share = differing_bits(sketcher.sketch([first]), sketcher.sketch([second.astype(np.float32)])) / SKETCH_BITS
+    share = (
+        differing_bits(sketcher.sketch([first]), sketcher.sketch([second.astype(np.float32)]))
+        / SKETCH_BITS
+    )
     expected = degrees / 180
-    assert share == pytest.approx(expected, abs=4 * np.sqrt(expected * (1 - expected) / SKETCH_BITS))
+    assert share == pytest.approx(
+        expected, abs=4 * np.sqrt(expected * (1 - expected) / SKETCH_BITS)
+    )
 
 
 def test_brightness_and_contrast_do_not_change_a_sketch() -> None:
@@ -53,7 +58,9 @@ def test_noise_moves_a_sketch_less_than_another_image_does() -> None:
     """Noise changes a sketch much less than another image does."""
     sketcher = Sketcher([IMAGE])
     base = image(4)
-    noisy = np.clip(base + np.random.default_rng(0).normal(0, 12, base.shape), 0, 255).astype(np.uint8)
+    noisy = np.clip(base + np.random.default_rng(0).normal(0, 12, base.shape), 0, 255).astype(
+        np.uint8
+    )
     near, far = (
         differing_bits(sketcher.sketch([base]), sketcher.sketch([noisy])),
         differing_bits(sketcher.sketch([base]), sketcher.sketch([image(5)])),

@@ -23,7 +23,12 @@ def test_nearest_by_hand() -> None:
 
 
 OPERATIONS = st.lists(
-    st.tuples(st.sampled_from(["add", "remove", "nearest"]), st.integers(0, 40), st.binary(min_size=16, max_size=16)), max_size=120
+    st.tuples(
+        st.sampled_from(["add", "remove", "nearest"]),
+        st.integers(0, 40),
+        st.binary(min_size=16, max_size=16),
+    ),
+    max_size=120,
 )
 
 

@@ -16,8 +16,13 @@ from drlctl.runtime.transport.frames import seal, unseal
 FLOATS = np.linspace(-1, 1, 64, dtype=np.float32).reshape(1, 1, 8, 8)
 
 
-@given(arrays(np.uint8, array_shapes(max_dims=3, max_side=4)), arrays(np.uint8, array_shapes(max_dims=3, max_side=4)))
-def test_inputs_share_a_digest_exactly_if_they_are_equal(left: np.ndarray, right: np.ndarray) -> None:
+@given(
+    arrays(np.uint8, array_shapes(max_dims=3, max_side=4)),
+    arrays(np.uint8, array_shapes(max_dims=3, max_side=4)),
+)
+def test_inputs_share_a_digest_exactly_if_they_are_equal(
+    left: np.ndarray, right: np.ndarray
+) -> None:
     """Payloads have the same digest if and only if their inputs are equal."""
     equal = left.shape == right.shape and bool((left == right).all())
     assert (hash_payload(pack([left])) == hash_payload(pack([right]))) is equal
@@ -27,14 +32,23 @@ def test_dtype_order_and_division_matter() -> None:
     """The digest depends on dtypes, order and division of the tensors."""
     zeros = np.zeros(4, dtype=np.uint8)
     types = [[zeros], [zeros.view(np.int8)], [zeros.view(np.float32)]]
-    divisions = [[zeros[:2], zeros[2:]], [zeros[:1], zeros[1:]], [zeros, zeros[:0]], [zeros[:0], zeros]]
-    assert len({hash_payload(pack(tensors)) for tensors in types + divisions}) == len(types + divisions)
+    divisions = [
+        [zeros[:2], zeros[2:]],
+        [zeros[:1], zeros[1:]],
+        [zeros, zeros[:0]],
+        [zeros[:0], zeros],
+    ]
+    assert len({hash_payload(pack(tensors)) for tensors in types + divisions}) == len(
+        types + divisions
+    )
 
 
 @pytest.mark.parametrize("codec", sorted(CODECS))
 def test_equal_digests_decode_to_equal_tensors(codec: str) -> None:
     """The same tensors have the same digest after each encoding and transfer."""
-    sent = [unseal(seal(Ping(sequence=index), pack([FLOATS.copy()], codec)))[1] for index in range(2)]
+    sent = [
+        unseal(seal(Ping(sequence=index), pack([FLOATS.copy()], codec)))[1] for index in range(2)
+    ]
     assert hash_payload(sent[0]) == hash_payload(sent[1])
     np.testing.assert_array_equal(unpack(sent[0]).tensors[0], unpack(sent[1]).tensors[0])
     assert hash_payload(sent[0]) != hash_payload(pack([2 * FLOATS], codec))

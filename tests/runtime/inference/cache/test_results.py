@@ -17,12 +17,22 @@ from drlctl.runtime.inference.cache.results import Hit, count_entry_bytes
 ASKED = Question(tenant="a", model="m", version="1", variant="fp32", exit=0)
 OTHERS = [
     msgspec.structs.replace(ASKED, **{name: value})
-    for name, value in [("tenant", "b"), ("model", "n"), ("version", "2"), ("variant", "int8"), ("exit", 1), ("stage", 1)]
+    for name, value in [
+        ("tenant", "b"),
+        ("model", "n"),
+        ("version", "2"),
+        ("variant", "int8"),
+        ("exit", 1),
+        ("stage", 1),
+    ]
 ]
 
 
 def key(number: int, sketch: int | None = None) -> Fingerprint:
-    return Fingerprint(digest=number.to_bytes(32, "big"), sketch=None if sketch is None else sketch.to_bytes(8, "big"))
+    return Fingerprint(
+        digest=number.to_bytes(32, "big"),
+        sketch=None if sketch is None else sketch.to_bytes(8, "big"),
+    )
 
 
 def answer(value: float) -> list[np.ndarray]:
@@ -97,8 +107,17 @@ def test_an_entry_expires_after_its_own_lifetime() -> None:
     cache = ResultCache(CacheConfig(ttl_s=10.0))
     for number, at_s in ((1, 1.0), (2, 0.0), (3, 2.0)):
         cache.store(ASKED, key(number), answer(number), at_s)
-    assert [value_of(cache.lookup(ASKED, key(number), 10.5)) for number in (1, 2, 3)] == [1.0, 2.0, 3.0]
-    assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [None, None, 3.0]
+
+    assert [value_of(cache.lookup(ASKED, key(number), 10.5)) for number in (1, 2, 3)] == [
+        1.0,
+        2.0,
+        3.0,
+    ]
+    assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [
+        None,
+        None,
+        3.0,
+    ]
 
 
 def test_a_cleared_cache_knows_nothing() -> None:
@@ -107,7 +126,11 @@ def test_a_cleared_cache_knows_nothing() -> None:
     for question in (ASKED, *OTHERS):
         cache.store(question, key(1, 5), answer(1.0), 0.0)
     cache.clear()
-    assert [cache.lookup(question, key(number, 5), 0.0) for question in (ASKED, *OTHERS) for number in (1, 2)] == [None] * 14
+    assert [
+        cache.lookup(question, key(number, 5), 0.0)
+        for question in (ASKED, *OTHERS)
+        for number in (1, 2)
+    ] == [None] * 14
     assert (len(cache._by_use), cache.num_bytes) == (0, 0)
 
 
@@ -124,7 +147,9 @@ def test_answers_are_copies_that_cannot_be_written() -> None:
         hit.tensors[0][0, 0] = 5.0
 
 
-@pytest.mark.parametrize(("count", "distinct"), [(1, False), (17, False), (600, False), (300, True)])
+@pytest.mark.parametrize(
+    ("count", "distinct"), [(1, False), (17, False), (600, False), (300, True)]
+)
 def test_memory_really_used_stays_below_what_is_counted(count: int, distinct: bool) -> None:
     """The cache uses at most the memory that it counts."""
     tracemalloc.start()
@@ -140,7 +165,9 @@ def test_memory_really_used_stays_below_what_is_counted(count: int, distinct: bo
     assert 0.3 * cache.num_bytes < used_bytes <= cache.num_bytes
 
 
-@pytest.mark.parametrize("wrong", [{"max_bytes": -1}, {"ttl_s": 0.0}, {"ttl_s": float("nan")}, {"max_distance": -1}])
+@pytest.mark.parametrize(
+    "wrong", [{"max_bytes": -1}, {"ttl_s": 0.0}, {"ttl_s": float("nan")}, {"max_distance": -1}]
+)
 def test_impossible_configurations_are_refused(wrong: dict[str, float]) -> None:
     """Invalid configurations are refused."""
     with pytest.raises(ValueError, match=f"Expected .*{next(iter(wrong))}"):
@@ -150,13 +177,21 @@ def test_impossible_configurations_are_refused(wrong: dict[str, float]) -> None:
 
 
 STEPS = st.lists(
-    st.tuples(st.sampled_from(["lookup", "store"]), st.integers(0, 6), st.integers(0, 2), st.integers(0, 255), st.floats(0.0, 2.0)),
+    st.tuples(
+        st.sampled_from(["lookup", "store"]),
+        st.integers(0, 6),
+        st.integers(0, 2),
+        st.integers(0, 255),
+        st.floats(0.0, 2.0),
+    ),
     max_size=60,
 )
 
 
 @given(STEPS, st.integers(0, 6), st.integers(0, 20_000))
-def test_it_behaves_as_its_model(steps: list[tuple[str, int, int, int, float]], bound: int, max_bytes: int) -> None:
+def test_it_behaves_as_its_model(
+    steps: list[tuple[str, int, int, int, float]], bound: int, max_bytes: int
+) -> None:
     """After any operations, the cache returns the same results as a simple list."""
     config = CacheConfig(max_bytes=max_bytes, ttl_s=5.0, max_distance=bound)
     assert _play(steps, config) == _play(steps, config)
@@ -164,7 +199,8 @@ def test_it_behaves_as_its_model(steps: list[tuple[str, int, int, int, float]], 
 
 def _play(steps: list[tuple[str, int, int, int, float]], config: CacheConfig) -> list[float | None]:
     cache, seen = ResultCache(config), []
-    model: list[tuple[Question, Fingerprint, float, float]] = []  # least recently used first; value, stored at
+    # Least recently used first; value, stored at.
+    model: list[tuple[Question, Fingerprint, float, float]] = []
     questions = (ASKED, OTHERS[0], OTHERS[4])
     at_s = 0.0
     for number, (name, digest, query, sketch, later_s) in enumerate(steps):
@@ -175,20 +211,35 @@ def _play(steps: list[tuple[str, int, int, int, float]], config: CacheConfig) ->
             model = [row for row in model if (row[0], row[1].digest) != (question, print_.digest)]
             if cache.store(question, print_, answer(number), at_s):
                 model.append((question, print_, number, at_s))
-            while sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model) > config.max_bytes:
+            while (
+                sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model)
+                > config.max_bytes
+            ):
                 model.pop(0)
         else:
             hit = cache.lookup(question, print_, at_s)
             seen.append(value_of(hit))
-            _check(hit, [row for row in model if row[0] == question], print_, config.max_distance or 0)
+            _check(
+                hit, [row for row in model if row[0] == question], print_, config.max_distance or 0
+            )
             used = [row for row in model if row[2] == value_of(hit)]
             model = [row for row in model if row not in used] + used
+
         assert len(cache._by_use) == len(model)
-        assert cache.num_bytes == sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model) <= config.max_bytes
+        assert (
+            cache.num_bytes
+            == sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model)
+            <= config.max_bytes
+        )
     return seen
 
 
-def _check(hit: Hit | None, rows: list[tuple[Question, Fingerprint, float, float]], query: Fingerprint, bound: int) -> None:
+def _check(
+    hit: Hit | None,
+    rows: list[tuple[Question, Fingerprint, float, float]],
+    query: Fingerprint,
+    bound: int,
+) -> None:
     distances = {row[2]: _distance(row[1], query) for row in rows}
     exact = [row[2] for row in rows if row[1].digest == query.digest]
     least = min(distances.values(), default=999)

@@ -1,4 +1,6 @@
-"""Tests of trained networks that a user adds: torch factories with weights, and ONNX files of other tools."""
+"""Tests of trained networks that a user adds: torch factories with weights, and ONNX files of other
+tools.
+"""
 
 from __future__ import annotations
 
@@ -52,9 +54,16 @@ def trained() -> Colours:
     network = Colours()
     middle = np.zeros((3, 3, 3, 3), np.float32)
     middle[range(3), range(3), 1, 1] = 1
-    arrays = {"first.weight": FILTERS, "first.bias": np.zeros(3), "second.weight": middle, "second.bias": np.zeros(3)}
+    arrays = {
+        "first.weight": FILTERS,
+        "first.bias": np.zeros(3),
+        "second.weight": middle,
+        "second.bias": np.zeros(3),
+    }
     arrays |= {"last.weight": np.eye(3), "last.bias": np.zeros(3)}
-    network.load_state_dict({name: torch.from_numpy(np.float32(array)) for name, array in arrays.items()})
+    network.load_state_dict(
+        {name: torch.from_numpy(np.float32(array)) for name, array in arrays.items()}
+    )
     return network.eval()
 
 
@@ -67,7 +76,9 @@ def images(tmp_path: Path) -> Path:
         folder.mkdir(parents=True)
         for number in range(20):
             shape = (20 + number % 3, 24 + number % 5, 3)
-            Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, shape), 0, 255))).save(folder / f"{number}.png")
+            Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, shape), 0, 255))).save(
+                folder / f"{number}.png"
+            )
     return tmp_path / "images"
 
 
@@ -75,38 +86,72 @@ def images(tmp_path: Path) -> Path:
 def weights(tmp_path: Path) -> str:
     """A checkpoint as training programs write it."""
     path = tmp_path / "colours.pt"
-    torch.save({"epoch": 7, "state_dict": {f"module.{name}": value for name, value in trained().state_dict().items()}}, path)
+    torch.save(
+        {
+            "epoch": 7,
+            "state_dict": {
+                f"module.{name}": value for name, value in trained().state_dict().items()
+            },
+        },
+        path,
+    )
     return str(path)
 
 
 def options(images: Path, **changes: object) -> ModelOptions:
     """Options for the labelled images."""
-    settings = {"mean": MEAN, "std": STD} | {name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes}
-    return ModelOptions(**({"data": str(images), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
+    settings = {"mean": MEAN, "std": STD} | {
+        name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes
+    }
+    return ModelOptions(
+        **(
+            {"data": str(images), "shape": (1, 3, 16, 16), "settings": Settings(**settings)}
+            | changes
+        )
+    )
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")
-def test_trained_factory_is_evaluated_and_quantised(images: Path, weights: str, tmp_path: Path) -> None:
+def test_trained_factory_is_evaluated_and_quantised(
+    images: Path, weights: str, tmp_path: Path
+) -> None:
     """Nothing is trained, images are prepared as specified, and both variants are right."""
     spec = add_spec(FACTORY, options(images, weights=weights))
     directory = build_spec(spec, tmp_path)
     manifest = load_manifest(directory)
     assert manifest.classes == tuple(COLOURS)
-    assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {"fp32": (1.0,), "int8": (1.0,)}
+    assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {
+        "fp32": (1.0,),
+        "int8": (1.0,),
+    }
     image = load_examples(directory, "test").images[0]
     assert (image.shape, image.dtype) == ((1, 3, 16, 16), np.uint8)
     normalised = (image / 255 - np.reshape(MEAN, (1, 3, 1, 1))) / np.reshape(STD, (1, 3, 1, 1))
     (logits,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, [image])
-    np.testing.assert_allclose(logits, trained()(torch.from_numpy(np.float32(normalised))).detach(), atol=1e-4)
+    np.testing.assert_allclose(
+        logits, trained()(torch.from_numpy(np.float32(normalised))).detach(), atol=1e-4
+    )
     assert not (directory / "trained.safetensors").exists()
 
 
-def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: bool = False) -> onnx.ModelProto:
-    """The same network as another tool would export it: old opset, a shape that is computed, weights as inputs, and a softmax."""
+def colours_graph(
+    *, batch: int | str = "N", opset: int = 11, channels_last: bool = False
+) -> onnx.ModelProto:
+    """The same network as another tool would export it: old opset, a shape that is computed,
+    weights as inputs, and a softmax.
+    """
     shape = [batch, 16, 16, 3] if channels_last else [batch, 3, 16, 16]
-    arrays = {"filters": FILTERS, "middle": np.eye(3, dtype=np.float32).reshape(3, 3, 1, 1), "last": np.eye(3, dtype=np.float32)}
+    arrays = {
+        "filters": FILTERS,
+        "middle": np.eye(3, dtype=np.float32).reshape(3, 3, 1, 1),
+        "last": np.eye(3, dtype=np.float32),
+    }
     arrays |= {"zero": np.int64(0), "rest": np.int64([-1])}
-    nodes = [helper.make_node("Transpose", ["image"], ["turned"], perm=[0, 3, 1, 2])] if channels_last else []
+    nodes = (
+        [helper.make_node("Transpose", ["image"], ["turned"], perm=[0, 3, 1, 2])]
+        if channels_last
+        else []
+    )
     nodes += [
         helper.make_node("Conv", ["turned" if channels_last else "image", "filters"], ["a"]),
         helper.make_node("Relu", ["a"], ["b"]),
@@ -122,23 +167,39 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
     ]
     tensors = [numpy_helper.from_array(array, name) for name, array in arrays.items()]
     inputs = [helper.make_tensor_value_info("image", TensorProto.FLOAT, shape)]
-    inputs += [helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims) for tensor in tensors]
+    inputs += [
+        helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims)
+        for tensor in tensors
+    ]
     prediction = helper.make_tensor_value_info("prediction_type", TensorProto.FLOAT, [batch, 3])
     graph = helper.make_graph(nodes, "colours", inputs, [prediction], initializer=tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", opset)], ir_version=6)
 
 
-@pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"batch": 1}, {"channels_last": True}],
+    ids=["any batch", "batch of one", "channels last"],
+)
 @pytest.mark.usefixtures("_small_layers_gain_time")
-def test_onnx_files_of_other_tools(changes: dict[str, object], images: Path, tmp_path: Path) -> None:
+def test_onnx_files_of_other_tools(
+    changes: dict[str, object], images: Path, tmp_path: Path
+) -> None:
     """They are cut, quantised and right, and their outputs stay probabilities."""
     onnx.save(colours_graph(**changes), tmp_path / "colours.onnx")
-    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), options(images, shape=())), tmp_path)
+    directory = build_spec(
+        add_spec(str(tmp_path / "colours.onnx"), options(images, shape=())), tmp_path
+    )
     manifest = load_manifest(directory)
     assert manifest.model == "colours"
     assert manifest.num_stages > 1
-    assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {"fp32": (1.0,), "int8": (1.0,)}
-    (scores,) = Engine(directory).run("fp32", 0, manifest.num_stages, 0, [load_examples(directory, "test").images[0]])
+    assert {name: info.accuracy["test"] for name, info in manifest.variants.items()} == {
+        "fp32": (1.0,),
+        "int8": (1.0,),
+    }
+    (scores,) = Engine(directory).run(
+        "fp32", 0, manifest.num_stages, 0, [load_examples(directory, "test").images[0]]
+    )
     assert (scores.sum(), manifest.reading.scores) == (pytest.approx(1), "probabilities")
 
 
@@ -146,7 +207,13 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
     """Weights next to the ONNX file are copied with it, and files elsewhere are refused."""
     home = tmp_path / "home"
     home.mkdir()
-    onnx.save(colours_graph(), home / "a.onnx", save_as_external_data=True, location="a.data", size_threshold=0)
+    onnx.save(
+        colours_graph(),
+        home / "a.onnx",
+        save_as_external_data=True,
+        location="a.data",
+        size_threshold=0,
+    )
     spec = add_spec(str(home / "a.onnx"), ModelOptions())
     (home / "a.data").rename(tmp_path / "a.data")
     assert load_manifest(build_spec(spec, tmp_path)).variants["fp32"].accuracy == {}
@@ -154,6 +221,7 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
     for tensor in model.graph.initializer:
         for entry in tensor.external_data:
             entry.value = "../a.data" if entry.key == "location" else entry.value
+
     onnx.save(model, home / "b.onnx")
     with pytest.raises(InvalidModel, match="not inside its folder"):
         add_spec(str(home / "b.onnx"), ModelOptions())
@@ -163,10 +231,15 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
     """A network for something else than images gets an example of its input."""
     onnx.save(colours_graph(), tmp_path / "colours.onnx")
     np.save(tmp_path / "one.npy", np.full((1, 3, 16, 16), 0.5, np.float32))
-    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), ModelOptions(example=str(tmp_path / "one.npy"))), tmp_path)
+    directory = build_spec(
+        add_spec(str(tmp_path / "colours.onnx"), ModelOptions(example=str(tmp_path / "one.npy"))),
+        tmp_path,
+    )
     info = load_manifest(directory).variants["fp32"]
     assert (info.cuts[0][0].dtype, info.accuracy) == ("float32", {})
-    assert load_examples(directory, "test").images.tolist() == np.full((1, 1, 3, 16, 16), 0.5).tolist()
+    assert (
+        load_examples(directory, "test").images.tolist() == np.full((1, 1, 3, 16, 16), 0.5).tolist()
+    )
 
 
 @pytest.mark.parametrize(
@@ -180,7 +253,9 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
         ({"weights": __file__}, InvalidModel, "cannot read weights"),
     ],
 )
-def test_wrong_options_are_explained(changes: dict[str, object], error: type[DrlctlError], message: str, images: Path) -> None:
+def test_wrong_options_are_explained(
+    changes: dict[str, object], error: type[DrlctlError], message: str, images: Path
+) -> None:
     """Errors come before anything is built."""
     with pytest.raises(error, match=message):
         add_spec(FACTORY, options(images, variants=("fp32", "pruned"), **changes))
@@ -194,11 +269,16 @@ def test_classes_must_be_among_the_networks(images: Path, weights: str, tmp_path
     named = add_spec(FACTORY, options(images, weights=weights, classes=tuple(COLOURS)))
     assert load_manifest(build_spec(named, tmp_path)).variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidDataset, match="are not among"):
-        build_spec(add_spec(FACTORY, options(images, weights=weights, classes=("one", "two", "three"))), tmp_path)
+        build_spec(
+            add_spec(FACTORY, options(images, weights=weights, classes=("one", "two", "three"))),
+            tmp_path,
+        )
 
 
 class Changing(Colours):
-    """A network that torch's exporter records wrongly, because it computes something else during the export."""
+    """A network that torch's exporter records wrongly, because it computes something else during
+    the export.
+    """
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, H, W] -> logits [N, 3]"""

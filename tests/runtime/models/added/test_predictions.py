@@ -43,7 +43,13 @@ def options(tmp_path: Path) -> ModelOptions:
 )
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_answers_of_every_kind_have_a_quality(
-    factory: str, settings: Settings, kind: str, shape: tuple[int, ...], dtype: type, options: ModelOptions, tmp_path: Path
+    factory: str,
+    settings: Settings,
+    kind: str,
+    shape: tuple[int, ...],
+    dtype: type,
+    options: ModelOptions,
+    tmp_path: Path,
 ) -> None:
     """The fp32 network agrees with the untouched one, int8 mostly, and the references are small."""
     spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
@@ -54,9 +60,14 @@ def test_answers_of_every_kind_have_a_quality(
     whole, quantised = (manifest.variants[name] for name in ("fp32", "int8"))
     assert whole.accuracy["test"] == (1.0,)
     engine, inputs = Engine(directory), load_examples(directory, "test").inputs(0)
-    exact, rounded = (engine.run(name, 0, manifest.num_stages, 0, inputs)[0] for name in ("fp32", "int8"))
+    exact, rounded = (
+        engine.run(name, 0, manifest.num_stages, 0, inputs)[0] for name in ("fp32", "int8")
+    )
     assert 0 < np.linalg.norm(rounded - exact) < 0.4 * np.linalg.norm(exact)
-    assert load_sample_results(directory, "test", "int8").correct.mean() == quantised.accuracy["test"][0]
+    assert (
+        load_sample_results(directory, "test", "int8").correct.mean()
+        == quantised.accuracy["test"][0]
+    )
 
 
 @pytest.mark.parametrize(
@@ -65,14 +76,28 @@ def test_answers_of_every_kind_have_a_quality(
         ("Embedder", "box", InvalidConfig, "boxes"),
         ("Detector", "class", InvalidModel, "one tensor of logits"),
         ("Embedder", "map", InvalidInput, "a map must have"),
-        ("Segmenter", "boxes", InvalidInput, "name the layout of a detector's prediction with --boxes"),
+        (
+            "Segmenter",
+            "boxes",
+            InvalidInput,
+            "name the layout of a detector's prediction with --boxes",
+        ),
     ],
 )
 def test_a_kind_that_does_not_fit_is_refused(
-    factory: str, prediction: str, error: type[DrlctlError], message: str, options: ModelOptions, tmp_path: Path
+    factory: str,
+    prediction: str,
+    error: type[DrlctlError],
+    message: str,
+    options: ModelOptions,
+    tmp_path: Path,
 ) -> None:
     """The message has the expected shapes."""
     with pytest.raises(error, match=message):
         build_spec(
-            add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=Settings(prediction_type=prediction))), tmp_path
+            add_spec(
+                f"{NETWORKS}:{factory}",
+                msgspec.structs.replace(options, settings=Settings(prediction_type=prediction)),
+            ),
+            tmp_path,
         )

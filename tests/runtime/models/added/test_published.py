@@ -12,12 +12,19 @@ import pytest
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.added.published import CONFIG, PREPROCESSOR, find_config_folder, read_published_settings
+from drlctl.runtime.models.added.published import (
+    CONFIG,
+    PREPROCESSOR,
+    find_config_folder,
+    read_published_settings,
+)
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, merge
 
 YOLO = {"task": "detect", "imgsz": "[320, 640]", "names": "{0: 'cat', 1: \"o'clock\"}"}
 PETS = {"1": "dog", "0": "cat"}
-PHOTOGRAPH = Image.fromarray(np.random.default_rng(0).integers(0, 256, (301, 437, 3), dtype=np.uint8))
+PHOTOGRAPH = Image.fromarray(
+    np.random.default_rng(0).integers(0, 256, (301, 437, 3), dtype=np.uint8)
+)
 
 
 def read(folder: Path, files: dict[str, Any]) -> tuple[Settings, dict[str, str]]:
@@ -33,9 +40,15 @@ def prepared(settings: Any) -> np.ndarray:
     if settings.fit == "stretch":
         image = PHOTOGRAPH.resize((width, height), resample)
     else:
-        image = PHOTOGRAPH.resize((int(settings.resize * PHOTOGRAPH.width / PHOTOGRAPH.height), settings.resize), resample)
-        left, top = (round(rest / 2) if settings.rounding == "even" else rest // 2 for rest in np.subtract(image.size, (width, height)))
+        image = PHOTOGRAPH.resize(
+            (int(settings.resize * PHOTOGRAPH.width / PHOTOGRAPH.height), settings.resize), resample
+        )
+        left, top = (
+            round(rest / 2) if settings.rounding == "even" else rest // 2
+            for rest in np.subtract(image.size, (width, height))
+        )
         image = image.crop((left, top, left + width, top + height))
+
     pixels = np.asarray(image)[:, :, :: -1 if settings.colours == "bgr" else 1]
     return ((pixels * settings.scale - settings.mean) / settings.std).transpose(2, 0, 1)
 
@@ -44,7 +57,21 @@ def prepared(settings: Any) -> np.ndarray:
 @pytest.mark.parametrize(
     ("kind", "keys"),
     [
-        *((kind, {}) for kind in ("ViT", "Beit", "Siglip", "Bit", "CLIP", "ConvNext", "MobileNetV1", "MobileNetV2", "Segformer", "RTDetr")),
+        *(
+            (kind, {})
+            for kind in (
+                "ViT",
+                "Beit",
+                "Siglip",
+                "Bit",
+                "CLIP",
+                "ConvNext",
+                "MobileNetV1",
+                "MobileNetV2",
+                "Segformer",
+                "RTDetr",
+            )
+        ),
         ("ViT", {"size": 32, "do_rescale": False, "do_normalize": False, "resample": 1}),
         ("ViT", {"size": [32, 48], "image_mean": 0.25, "rescale_factor": 0.5}),
         ("DeiT", {"size": 224}),
@@ -55,17 +82,28 @@ def prepared(settings: Any) -> np.ndarray:
 )
 def test_images_are_those_of_transformers(kind: str, keys: dict[str, Any], tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers", reason="needs the extra `hub`")
-    settings, origins = read(tmp_path, {PREPROCESSOR: {"image_processor_type": f"{kind}ImageProcessor", **keys}})
+    settings, origins = read(
+        tmp_path, {PREPROCESSOR: {"image_processor_type": f"{kind}ImageProcessor", **keys}}
+    )
     processor = getattr(transformers, f"{kind}ImageProcessorPil").from_pretrained(tmp_path)
     assert ASSUMED not in origins.values()
-    np.testing.assert_allclose(prepared(settings), processor(PHOTOGRAPH)["pixel_values"][0], atol=1e-4)
+    np.testing.assert_allclose(
+        prepared(settings), processor(PHOTOGRAPH)["pixel_values"][0], atol=1e-4
+    )
 
 
-@pytest.mark.parametrize("keys", [{}, {"crop_pct": 0.95, "interpolation": "bilinear"}, {"crop_mode": "squash", "crop_pct": 1.0}])
+@pytest.mark.parametrize(
+    "keys",
+    [{}, {"crop_pct": 0.95, "interpolation": "bilinear"}, {"crop_mode": "squash", "crop_pct": 1.0}],
+)
 def test_images_and_names_are_those_of_timm(keys: dict[str, Any], tmp_path: Path) -> None:
     timm = pytest.importorskip("timm", reason="needs the extra `timm`")
-    settings, origins = read(tmp_path, {CONFIG: {"num_classes": 1000, "pretrained_cfg": {"tag": "a1_in1k", **keys}}})
-    transform = timm.data.create_transform(**timm.data.resolve_data_config(pretrained_cfg=timm.models.PretrainedCfg(**keys).to_dict()))
+    settings, origins = read(
+        tmp_path, {CONFIG: {"num_classes": 1000, "pretrained_cfg": {"tag": "a1_in1k", **keys}}}
+    )
+    transform = timm.data.create_transform(
+        **timm.data.resolve_data_config(pretrained_cfg=timm.models.PretrainedCfg(**keys).to_dict())
+    )
     assert ASSUMED not in origins.values()
     assert settings.classes[1] == "goldfish, Carassius auratus"
     np.testing.assert_allclose(prepared(settings), transform(PHOTOGRAPH), atol=1e-4)
@@ -73,8 +111,16 @@ def test_images_and_names_are_those_of_timm(keys: dict[str, Any], tmp_path: Path
 
 def test_convnext_crops_a_share(tmp_path: Path) -> None:
     """The file of microsoft/resnet-50."""
-    settings, origins = read(tmp_path, {PREPROCESSOR: {"feature_extractor_type": "ConvNextFeatureExtractor", "size": 224}})
-    assert (settings.size, settings.fit, settings.resize, settings.rounding) == ((224, 224), "crop", 256, "down")
+    settings, origins = read(
+        tmp_path,
+        {PREPROCESSOR: {"feature_extractor_type": "ConvNextFeatureExtractor", "size": 224}},
+    )
+    assert (settings.size, settings.fit, settings.resize, settings.rounding) == (
+        (224, 224),
+        "crop",
+        256,
+        "down",
+    )
     assert set(origins.values()) == {PREPROCESSOR}
 
 
@@ -84,7 +130,12 @@ def test_the_type_of_the_model_names_the_processor(tmp_path: Path) -> None:
     assert (settings.mean, settings.std, settings.interpolation) == ((0.25,) * 3, None, None)
     assert (origins["mean"], origins["fit"]) == (PREPROCESSOR, ASSUMED)
     settings, origins = read(tmp_path, {CONFIG: {"model_type": "vit"}})
-    assert (settings.size, settings.std, settings.interpolation, origins["fit"]) == ((32, 32), (0.5,) * 3, "bilinear", PREPROCESSOR)
+    assert (settings.size, settings.std, settings.interpolation, origins["fit"]) == (
+        (32, 32),
+        (0.5,) * 3,
+        "bilinear",
+        PREPROCESSOR,
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,22 +145,51 @@ def test_the_type_of_the_model_names_the_processor(tmp_path: Path) -> None:
         (PREPROCESSOR, {"image_processor_type": "DeiTImageProcessor"}, "fit"),
         (PREPROCESSOR, {"image_processor_type": "MobileViTImageProcessor"}, "fit"),
         (PREPROCESSOR, {"image_processor_type": "ViTImageProcessor", "do_resize": False}, "fit"),
-        (PREPROCESSOR, {"image_processor_type": "ViTImageProcessor", "resample": 5}, "interpolation"),
-        (PREPROCESSOR, {"image_processor_type": "RTDetrImageProcessor", "pad_size": {"height": 700, "width": 700}}, "size"),
-        (PREPROCESSOR, {"image_processor_type": "EfficientNetImageProcessor", "image_mean": 0.5}, "mean"),
-        (PREPROCESSOR, {"feature_extractor_type": "WhisperFeatureExtractor", "sampling_rate": 16000}, "sampling_rate_hz"),
+        (
+            PREPROCESSOR,
+            {"image_processor_type": "ViTImageProcessor", "resample": 5},
+            "interpolation",
+        ),
+        (
+            PREPROCESSOR,
+            {
+                "image_processor_type": "RTDetrImageProcessor",
+                "pad_size": {"height": 700, "width": 700},
+            },
+            "size",
+        ),
+        (
+            PREPROCESSOR,
+            {"image_processor_type": "EfficientNetImageProcessor", "image_mean": 0.5},
+            "mean",
+        ),
+        (
+            PREPROCESSOR,
+            {"feature_extractor_type": "WhisperFeatureExtractor", "sampling_rate": 16000},
+            "sampling_rate_hz",
+        ),
         (CONFIG, {"pretrained_cfg": {"crop_mode": "border"}}, "fit"),
         (CONFIG, {"pretrained_cfg": {"tag": "birds"}, "num_classes": 1000}, "classes"),
         (CONFIG, {"id2label": {"0": "LABEL_0", "1": "LABEL_1"}}, "classes"),
         (CONFIG, {"id2label": {"1": "cat", "2": "dog"}}, "classes"),
     ],
 )
-def test_what_is_not_certain_is_assumed_or_left_out(file: str, content: dict[str, Any], setting: str, tmp_path: Path) -> None:
+def test_what_is_not_certain_is_assumed_or_left_out(
+    file: str, content: dict[str, Any], setting: str, tmp_path: Path
+) -> None:
     assert read(tmp_path, {file: content})[1].get(setting, ASSUMED) == ASSUMED
 
 
 def test_sound(tmp_path: Path) -> None:
-    settings, _ = read(tmp_path, {PREPROCESSOR: {"feature_extractor_type": "Wav2Vec2FeatureExtractor", "sampling_rate": 8000}})
+    settings, _ = read(
+        tmp_path,
+        {
+            PREPROCESSOR: {
+                "feature_extractor_type": "Wav2Vec2FeatureExtractor",
+                "sampling_rate": 8000,
+            }
+        },
+    )
     assert settings == Settings(sampling_rate_hz=8000, standardise=True)
 
 
@@ -117,7 +197,12 @@ def test_sound(tmp_path: Path) -> None:
     ("architecture", "keys", "prediction_type", "boxes"),
     [
         ("ViTForImageClassification", {"problem_type": None}, "class", None),
-        ("BertForSequenceClassification", {"problem_type": "multi_label_classification"}, "labels", None),
+        (
+            "BertForSequenceClassification",
+            {"problem_type": "multi_label_classification"},
+            "labels",
+            None,
+        ),
         ("BertForSequenceClassification", {"problem_type": "regression"}, "tensors", None),
         ("BertForSequenceClassification", {"id2label": {"0": "score"}}, "tensors", None),
         ("BertForTokenClassification", {}, "sequence", None),
@@ -131,7 +216,9 @@ def test_sound(tmp_path: Path) -> None:
 def test_the_architecture_gives_the_prediction(
     architecture: str, keys: dict[str, Any], prediction: str, boxes: str | None, tmp_path: Path
 ) -> None:
-    settings, _ = read(tmp_path, {CONFIG: {"architectures": [architecture], "id2label": PETS, **keys}})
+    settings, _ = read(
+        tmp_path, {CONFIG: {"architectures": [architecture], "id2label": PETS, **keys}}
+    )
     assert (settings.prediction_type, settings.boxes) == (prediction, boxes)
     assert settings.classes == (None if prediction == "tensors" else ("cat", "dog"))
 
@@ -140,8 +227,16 @@ def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setitem(sys.modules, "timm.data", None)
     config = {"num_classes": 2, "pretrained_cfg": {"tag": "in1k", "crop_pct": 0.95}}
     settings, _ = read(tmp_path, {CONFIG: config})
-    assert (settings.prediction_type, settings.resize, settings.rounding, settings.classes) == ("class", 235, "even", None)
-    assert read(tmp_path, {CONFIG: config | {"label_names": ["cat", "dog"]}})[0].classes == ("cat", "dog")
+    assert (settings.prediction_type, settings.resize, settings.rounding, settings.classes) == (
+        "class",
+        235,
+        "even",
+        None,
+    )
+    assert read(tmp_path, {CONFIG: config | {"label_names": ["cat", "dog"]}})[0].classes == (
+        "cat",
+        "dog",
+    )
 
 
 @pytest.mark.parametrize(
@@ -181,7 +276,9 @@ def test_a_wrong_value_is_named(file: str, key: str, value: object, tmp_path: Pa
         read(tmp_path, {file: {key: value}})
 
 
-@pytest.mark.parametrize("text", ["__import__('os').abort()", "[" * 1000, "{[]: 1}", "['cat']", "\0"])
+@pytest.mark.parametrize(
+    "text", ["__import__('os').abort()", "[" * 1000, "{[]: 1}", "['cat']", "\0"]
+)
 def test_metadata_is_not_executed(text: str) -> None:
     with pytest.raises(InvalidModel, match="'names' in the metadata"):
         read_published_settings(None, YOLO | {"names": text})

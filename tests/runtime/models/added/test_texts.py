@@ -25,19 +25,26 @@ from drlctl.runtime.storage.files import write_atomically
 from tests.runtime.models.onnx_files import arrays, predictions, write
 
 TABLE = np.array([[50, 50], [1, -2], [4, -8], [-2, -5]], np.float32)
-"""The vector of each token.  0 is the padding."""
+"""The vector of each token. 0 is the padding."""
 IDS = np.array([[0, 1, 2, 3, 0]])
 
 
 def declare(folder: Path, config: dict[str, Any], *further: str) -> None:
-    modules = [{"type": f"sentence_transformers.models.{name}"} for name in ("Transformer", "Pooling", *further)]
+    modules = [
+        {"type": f"sentence_transformers.models.{name}"}
+        for name in ("Transformer", "Pooling", *further)
+    ]
     write_atomically(folder / "modules.json", json.dumps(modules).encode())
     write_atomically(folder / "1_Pooling/config.json", json.dumps(config).encode())
 
 
 def write_encoder(folder: Path) -> str:
-    signature = "(int64[N,T] input_ids, int64[N,T] attention_mask) => (float[N,T,2] last_hidden_state)"
-    return str(write(folder, signature + "{ last_hidden_state = Gather(table, input_ids) }", table=TABLE))
+    signature = (
+        "(int64[N,T] input_ids, int64[N,T] attention_mask) => (float[N,T,2] last_hidden_state)"
+    )
+    return str(
+        write(folder, signature + "{ last_hidden_state = Gather(table, input_ids) }", table=TABLE)
+    )
 
 
 @pytest.mark.parametrize(
@@ -51,7 +58,9 @@ def write_encoder(folder: Path) -> str:
         ({"pooling_mode": "mean_sqrt_len_tokens"}, [3 / 3**0.5, -15 / 3**0.5]),
     ],
 )
-def test_a_file_gets_the_declared_pooling_without_its_padding(config: dict[str, Any], expected: list[float], tmp_path: Path) -> None:
+def test_a_file_gets_the_declared_pooling_without_its_padding(
+    config: dict[str, Any], expected: list[float], tmp_path: Path
+) -> None:
     declare(tmp_path, config)
     spec = add_spec(write_encoder(tmp_path), ModelOptions())
     assert (spec.prediction_type, spec.reading.outputs) == ("embedding", (1,))
@@ -62,7 +71,9 @@ def test_a_file_gets_the_declared_pooling_without_its_padding(config: dict[str, 
 
 def test_without_a_mask_all_tokens_count() -> None:
     network = pool_predictions(lambda inputs: {"tokens": TABLE[inputs[0]]}, ["mean"], ["input_ids"])
-    np.testing.assert_allclose(network([IDS])["sentence_embedding"], TABLE[IDS].mean(axis=1), rtol=1e-5)
+    np.testing.assert_allclose(
+        network([IDS])["sentence_embedding"], TABLE[IDS].mean(axis=1), rtol=1e-5
+    )
 
 
 @pytest.mark.parametrize(
@@ -73,12 +84,17 @@ def test_without_a_mask_all_tokens_count() -> None:
         ({"pooling_mode_cls_token": True, "pooling_mode_mean_tokens": True}, []),
     ],
 )
-def test_a_pooling_that_would_not_be_the_makers_is_refused(config: dict[str, Any], further: list[str], tmp_path: Path) -> None:
+def test_a_pooling_that_would_not_be_the_makers_is_refused(
+    config: dict[str, Any], further: list[str], tmp_path: Path
+) -> None:
     declare(tmp_path, config, *further)
     file = write_encoder(tmp_path)
     with pytest.raises(InvalidModel, match="--prediction-type tensors"):
         add_spec(file, ModelOptions())
-    assert len(add_spec(file, ModelOptions(settings=Settings(prediction_type="tensors"))).own_outputs) == 1
+    assert (
+        len(add_spec(file, ModelOptions(settings=Settings(prediction_type="tensors"))).own_outputs)
+        == 1
+    )
 
 
 def test_an_encoder_that_declares_no_pooling_gets_a_warning(tmp_path: Path) -> None:
@@ -87,20 +103,26 @@ def test_an_encoder_that_declares_no_pooling_gets_a_warning(tmp_path: Path) -> N
 
 
 class Encoder(nn.Module):
-    def forward(self, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> dict[str, torch.Tensor]:
+    def forward(
+        self, input_ids: torch.Tensor, attention_mask: torch.Tensor
+    ) -> dict[str, torch.Tensor]:
         tokens = nn.functional.embedding(input_ids, torch.tensor(TABLE)) + attention_mask[..., None]
         return {"last_hidden_state": tokens, "pooler_output": tokens[:, 0]}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_data", [True, False])
-def test_a_module_of_the_hub_is_pooled_at_any_length(has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_of_the_hub_is_pooled_at_any_length(
+    has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     declare(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')
     monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched(tmp_path, None))
     monkeypatch.setattr(hub, "_load_transformers", lambda *_: Encoder())
     options = ModelOptions(unlabelled=arrays(tmp_path, input_ids=IDS, attention_mask=np.sign(IDS)))
-    engine = Engine(build_spec(add_spec("hf://me/net", options if has_data else ModelOptions()), tmp_path))
+    engine = Engine(
+        build_spec(add_spec("hf://me/net", options if has_data else ModelOptions()), tmp_path)
+    )
     assert engine.manifest.output_names == ("last_hidden_state", "sentence_embedding")
     for ids in (np.array([[2]]), np.arange(31)[None] % 4):
         assert engine.manifest.own_inputs[0].allows(ids.shape)
@@ -123,17 +145,36 @@ def test_a_module_whose_export_is_wrong_for_long_texts_keeps_its_length(tmp_path
 
 
 class Reranker(nn.Module):
-    def forward(self, input_ids: torch.Tensor, attention_mask: torch.Tensor, token_type_ids: torch.Tensor | None = None) -> torch.Tensor:
-        return (input_ids * attention_mask + (0 if token_type_ids is None else token_type_ids)).float()
+    def forward(
+        self,
+        input_ids: torch.Tensor,
+        attention_mask: torch.Tensor,
+        token_type_ids: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        return (
+            input_ids * attention_mask + (0 if token_type_ids is None else token_type_ids)
+        ).float()
 
 
 def test_a_module_without_examples_keeps_its_token_types() -> None:
-    assert list(add_spec(f"{__name__}:Reranker", ModelOptions()).inputs) == ["input_ids", "attention_mask", "token_type_ids"]
+    assert list(add_spec(f"{__name__}:Reranker", ModelOptions()).inputs) == [
+        "input_ids",
+        "attention_mask",
+        "token_type_ids",
+    ]
 
 
 @pytest.mark.parametrize(("width", "variants"), [(256, ("fp32", "int8")), (16, ("fp32",))])
-def test_large_matrix_products_get_int8_by_default(width: int, variants: tuple[str, ...], tmp_path: Path) -> None:
-    graph = f"(float[1,{width}] x) => (float[1,{width}] y) {{ a = MatMul(x, first)  b = Relu(a)  y = MatMul(b, second) }}"
+def test_large_matrix_products_get_int8_by_default(
+    width: int, variants: tuple[str, ...], tmp_path: Path
+) -> None:
+    graph = (
+        f"(float[1,{width}] x) => (float[1,{width}] y) {{ a = MatMul(x, first)  b = Relu(a)  y ="
+        " MatMul(b, second) }"
+    )
     matrix = np.eye(width, dtype=np.float32)
     file = write(tmp_path, graph, first=matrix, second=matrix)
-    assert add_spec(str(file), ModelOptions(unlabelled=arrays(tmp_path, x=matrix))).variants == variants
+    assert (
+        add_spec(str(file), ModelOptions(unlabelled=arrays(tmp_path, x=matrix))).variants
+        == variants
+    )

@@ -1,4 +1,6 @@
-"""Lower resolutions and other models as variants: they take the full model's inputs, and return its outputs."""
+"""Lower resolutions and other models as variants: they take the full model's inputs, and return its
+outputs.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, arrays, paint, predictions, write
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs", "_small_layers_gain_time")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("_no_image_codecs", "_small_layers_gain_time"),
+]
 
 BODY = f"{COLOURS}  y = MatMul(rgb, order)"
 SIGNATURE = "(float[1,3,16,16] x) => (float[1,3] y)"
@@ -49,8 +54,14 @@ def add(folder: Path, name: str, text: str, data: str, order: np.ndarray, **sett
 def _times_follow_the_pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def count_pixels(engine: Engine, _inputs: object) -> dict[str, Any]:
         manifest = engine.manifest
-        sides = {name: (info.preprocessing or manifest).input.shape[-1] for name, info in manifest.variants.items()}
-        return {name: ((side * 1e-5,) * manifest.num_stages, (0.0,) * len(manifest.exit_ends)) for name, side in sides.items()}
+        sides = {
+            name: (info.preprocessing or manifest).input.shape[-1]
+            for name, info in manifest.variants.items()
+        }
+        return {
+            name: ((side * 1e-5,) * manifest.num_stages, (0.0,) * len(manifest.exit_ends))
+            for name, side in sides.items()
+        }
 
     monkeypatch.setattr(measure, "_measure_reference_times", count_pixels)
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
@@ -63,15 +74,25 @@ def add_file(file: Path, **options: Any) -> Engine:
 def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Path) -> None:
     """All resolutions agree on plain colours, so the lowest dominates the others."""
     body = (
-        "a = Conv<strides = [8, 8]>(x, first)  b = Relu(a)  c = Conv(b, wide)  d = Relu(c)  pooled = GlobalAveragePool(d)"
-        "  flat = Flatten(pooled)  y = MatMul(flat, head)"
+        "a = Conv<strides = [8, 8]>(x, first)  b = Relu(a)  c = Conv(b, wide)  d = Relu(c)  pooled"
+        " = GlobalAveragePool(d)  flat = Flatten(pooled)  y = MatMul(flat, head)"
     )
     eye = np.eye(40, dtype=np.float32)
-    weights = {"first": eye[:, :3, None, None], "wide": eye[:, :, None, None], "head": eye[:, 2::-1]}
-    engine = add_file(write(tmp_path, f"(float[N,3,224,224] x) => (float[N,3] y) {{ {body} }}", **weights), data=colours(tmp_path))
+    weights = {
+        "first": eye[:, :3, None, None],
+        "wide": eye[:, :, None, None],
+        "head": eye[:, 2::-1],
+    }
+    engine = add_file(
+        write(tmp_path, f"(float[N,3,224,224] x) => (float[N,3] y) {{ {body} }}", **weights),
+        data=colours(tmp_path),
+    )
     manifest = engine.manifest
     assert list(manifest.variants) == ["fp32", "int8", "int8-96"]
-    assert "no int8-160 variant, because int8-96 is faster and agrees with the full model at least as often" in manifest.notes
+    assert (
+        "no int8-160 variant, because int8-96 is faster and agrees with the full model at"
+        " least as often"
+    ) in manifest.notes
     assert not list(tmp_path.rglob("int8-160"))
     assert manifest.variants["int8-96"].weights.path == "int8/weights.safetensors"
     assert manifest.variants["int8-96"].cuts[1][0].shape[2:] == (12, 12)
@@ -83,7 +104,10 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
     assert rows[0][0].shape == (1, 3, 96, 96)
     assert manifest.any_batch("int8-96", *manifest.whole_segment)
     batched = engine.run_batch("int8-96", *manifest.whole_segment, rows)
-    for outputs in (*batched, *(outputs for row in rows for outputs in predictions(engine, row, "int8-96"))):
+    for outputs in (
+        *batched,
+        *(outputs for row in rows for outputs in predictions(engine, row, "int8-96")),
+    ):
         np.testing.assert_allclose(outputs, predictions(engine, [pixels])[0], atol=0.05)
 
     batch = np.concatenate([tensor, tensor])
@@ -95,31 +119,59 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
 @pytest.mark.parametrize(
     ("shape", "tail", "prediction_type", "reason"),
     [
-        ("1,3", "flat = Flatten(b)  y = MatMul(flat, head)", "class", "the graph fixes the size of its input"),
-        ("1,3,16,16", "y = Conv(b, same)", "map", "it returns float32[1, 3, 8, 8], but the full model float32[1, 3, 16, 16]"),
-        ("1,3,1,1", "c = GlobalAveragePool(b)  y = Conv(c, same)", "tensors", "may have coordinates"),
+        (
+            "1,3",
+            "flat = Flatten(b)  y = MatMul(flat, head)",
+            "class",
+            "the graph fixes the size of its input",
+        ),
+        (
+            "1,3,16,16",
+            "y = Conv(b, same)",
+            "map",
+            "it returns float32[1, 3, 8, 8], but the full model float32[1, 3, 16, 16]",
+        ),
+        (
+            "1,3,1,1",
+            "c = GlobalAveragePool(b)  y = Conv(c, same)",
+            "tensors",
+            "may have coordinates",
+        ),
     ],
 )
 def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
     tmp_path: Path, shape: str, tail: str, prediction: str, reason: str
 ) -> None:
-    text = f"(float[1,3,16,16] x) => (float[{shape}] y) {{ a = Conv(x, same)  b = Relu(a)  {tail} }}"
+    text = (
+        f"(float[1,3,16,16] x) => (float[{shape}] y) {{ a = Conv(x, same)  b = Relu(a)  {tail} }}"
+    )
     file = write(tmp_path, text, same=EYE[:, :, None, None], head=np.ones((768, 3), np.float32))
     manifest = add_file(
-        file, unlabelled=colours(tmp_path), variants=("fp32", "fp32-8"), settings=Settings(prediction_type=prediction)
+        file,
+        unlabelled=colours(tmp_path),
+        variants=("fp32", "fp32-8"),
+        settings=Settings(prediction_type=prediction),
     ).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any(reason in note for note in manifest.notes), manifest.notes
 
 
 def write_detector(folder: Path, side: int) -> Path:
-    """Each cell of 8 x 8 pixels finds an object of its colour.  The box is the middle of the input, in pixels of whatever size that has."""
+    """Each cell of 8 x 8 pixels finds an object of its colour.
+
+    The box is the middle of the input, in pixels of whatever size that has.
+    """
     body = """a = Conv(x, same)  b = Relu(a)  cells = Conv<strides = [8, 8]>(b, head)  scores = Reshape(cells, flat)
         pooled = GlobalLpPool<p = 1>(b)  area = ReduceSum<keepdims = 0>(pooled)  side = Sqrt(area)
         box = Mul(side, shares)  y = Add(scores, box)"""
-    weights = {"head": 0.9 * np.eye(7, 3, -4, np.float32)[:, :, None, None], "shares": np.float32([0.5, 0.5, 0.5, 0.25, 0, 0, 0])[:, None]}
+    weights = {
+        "head": 0.9 * np.eye(7, 3, -4, np.float32)[:, :, None, None],
+        "shares": np.float32([0.5, 0.5, 0.5, 0.25, 0, 0, 0])[:, None],
+    }
     text = f"(float[1,3,{side},{side}] x) => (float[1,7,{side * side // 64}] y) {{ {body} }}"
-    return write(folder, text, same=EYE[:, :, None, None], flat=np.int64([1, 7, -1]), **weights).rename(folder / f"{side}.onnx")
+    return write(
+        folder, text, same=EYE[:, :, None, None], flat=np.int64([1, 7, -1]), **weights
+    ).rename(folder / f"{side}.onnx")
 
 
 @pytest.mark.parametrize("variant", ["fp32-16", "nano"])
@@ -133,23 +185,51 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
     )
     manifest = engine.manifest
     assert manifest.evidence[variant].agreement == 1
-    for outputs in predictions(engine, [manifest.decode(np.fromfile(tmp_path / "images/blue/0.png", np.uint8))], variant):
+    for outputs in predictions(
+        engine, [manifest.decode(np.fromfile(tmp_path / "images/blue/0.png", np.uint8))], variant
+    ):
         assert outputs[0].shape == (1, 7, 16)
-        np.testing.assert_allclose(find_objects(outputs, manifest.reading, (32, 32)), [[8, 12, 24, 20, 2, 0.9]], atol=1e-3)
+        np.testing.assert_allclose(
+            find_objects(outputs, manifest.reading, (32, 32)), [[8, 12, 24, 20, 2, 0.9]], atol=1e-3
+        )
 
 
 def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_path: Path) -> None:
     """It has another size, layout, order of colours and normalisation, and returns probabilities."""
     images = colours(tmp_path)
-    odd = f"(float[1,7,7,3] last) => (float[1,3] shares) {{ x = Transpose<perm=[0,3,1,2]>(last)  {BODY}  shares = Softmax(y) }}"
-    add(tmp_path, "odd", odd, images, EYE, colours="bgr", scores="probabilities", mean=(0.1, 0.2, 0.3), std=(0.5,))
+    odd = (
+        "(float[1,7,7,3] last) => (float[1,3] shares) { x = Transpose<perm=[0,3,1,2]>(last)"
+        f"  {BODY}  shares = Softmax(y) }}"
+    )
+    add(
+        tmp_path,
+        "odd",
+        odd,
+        images,
+        EYE,
+        colours="bgr",
+        scores="probabilities",
+        mean=(0.1, 0.2, 0.3),
+        std=(0.5,),
+    )
     alone = Engine(ensure_model("odd"))
-    engine = add_file(write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1]), data=images, other_models=("small=odd",))
+    engine = add_file(
+        write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1]),
+        data=images,
+        other_models=("small=odd",),
+    )
     file = np.fromfile(tmp_path / "images/red/0.png", np.uint8)
     (expected,) = predictions(alone, [alone.manifest.decode(file)])[0]
     pixels = engine.manifest.decode(file)
-    for given in (engine.manifest.decode(file, "small"), pixels, OwnInputs(engine.manifest).normalise(pixels)):
-        for (logits,) in (*predictions(engine, [given], "small"), *engine.run_to_cuts("small", [given])[1:]):
+    for given in (
+        engine.manifest.decode(file, "small"),
+        pixels,
+        OwnInputs(engine.manifest).normalise(pixels),
+    ):
+        for (logits,) in (
+            *predictions(engine, [given], "small"),
+            *engine.run_to_cuts("small", [given])[1:],
+        ):
             np.testing.assert_allclose(softmax(logits), expected, atol=1e-5)
 
 
@@ -161,16 +241,31 @@ def test_models_for_tables_can_be_variants_but_only_of_their_like(tmp_path: Path
     add(tmp_path, "swapped", text, data, EYE, classes=("0", "2", "1"))
     add(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE)
     file = write(tmp_path, text, order=3 * EYE)
-    np.testing.assert_allclose(predictions(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][0], 2 * rows)
+    np.testing.assert_allclose(
+        predictions(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][
+            0
+        ],
+        2 * rows,
+    )
     for other, reason in (("swapped", "another order"), ("images", "not of the same kind")):
         with pytest.raises(InvalidModel, match=reason):
             add_file(file, data=data, other_models=(f"small={other}",))
+
     with pytest.raises(InvalidConfig, match="examples to compare"):
         add_file(file, name="without-data", other_models=("small=table",))
 
 
 @pytest.mark.parametrize(
-    "option", ["small", "../up=a.onnx", "FP32=a.onnx", "int8-160=a.onnx", "all=a.onnx", "exits=a.onnx", "jpeg75=a.onnx"]
+    "option",
+    [
+        "small",
+        "../up=a.onnx",
+        "FP32=a.onnx",
+        "int8-160=a.onnx",
+        "all=a.onnx",
+        "exits=a.onnx",
+        "jpeg75=a.onnx",
+    ],
 )
 def test_a_name_is_neither_a_path_nor_another_technique(option: str) -> None:
     with pytest.raises(InvalidConfig, match=r"must be like|own techniques"):

@@ -22,7 +22,13 @@ from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.graphs import SHAPE, chain_of_blocks
 from tests.runtime.models.small_networks import stripes
 
-SPEC = ModelSpec(name="own", factory=f"{__name__}:Noisy", arguments={}, input=TensorSpec(shape=SHAPE, dtype="float32"), variants=("fp32",))
+SPEC = ModelSpec(
+    name="own",
+    factory=f"{__name__}:Noisy",
+    arguments={},
+    input=TensorSpec(shape=SHAPE, dtype="float32"),
+    variants=("fp32",),
+)
 
 
 class Noisy(nn.Module):
@@ -64,7 +70,9 @@ def test_what_cannot_be_staged_is_not_trained(tmp_path: Path) -> None:
     part, data = stripes(300, 1), tmp_path / "stripes"
     data.mkdir()
     write_folder(data, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
-    spec = msgspec.structs.replace(make_spec(SPEC.factory, ModelOptions(data=str(data), name="own")), fit=FitSpec(epochs=1))
+    spec = msgspec.structs.replace(
+        make_spec(SPEC.factory, ModelOptions(data=str(data), name="own")), fit=FitSpec(epochs=1)
+    )
     phases: list[str] = []
     with pytest.raises(InvalidModel, match="draw them once, in its constructor"):
         build_spec(spec, tmp_path / "cache", lambda phase, share: phases.append(phase))
@@ -74,6 +82,8 @@ def test_what_cannot_be_staged_is_not_trained(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_network_of_indices_is_built(tmp_path: Path) -> None:
     """A network with integer indices at a cut can be built."""
-    spec = msgspec.structs.replace(SPEC, factory=f"{__name__}:Codebook", input=TensorSpec(shape=(1, 1, 6, 6), dtype="float32"))
+    spec = msgspec.structs.replace(
+        SPEC, factory=f"{__name__}:Codebook", input=TensorSpec(shape=(1, 1, 6, 6), dtype="float32")
+    )
     info = load_manifest(build_spec(spec, tmp_path)).variants["fp32"]
     assert any(tensor.dtype == "int64" for cut in info.cuts for tensor in cut)

@@ -1,4 +1,6 @@
-"""Tests of the evidence for lossy choices, with poor samples and with variants that are broken on purpose."""
+"""Tests of the evidence for lossy choices, with poor samples and with variants that are broken on
+purpose.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time
 BOTH = ("fp32", "int8")
 DEGRADE = 'lossy.under_pressure=["all"]'
 RED, BLUE = (255, 0, 0), (0, 0, 255)
-TRUNK = "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps = Relu(e)"
+TRUNK = (
+    "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps ="
+    " Relu(e)"
+)
 """Three maps: the excess of red over green, that of blue over green, and green."""
 TRUNK_WEIGHTS = {
     "excess": np.float32([[1, -1, 0], [0, -1, 1], [0, 1, 0]])[:, :, None, None],
@@ -58,19 +63,33 @@ def add_with_images(file: Path, images: Sequence[np.ndarray], **options: Any) ->
 
 
 def add_classifier(folder: Path, images: Sequence[np.ndarray]) -> Engine:
-    body = f"{TRUNK}  pooled = GlobalAveragePool(maps)  features = Flatten(pooled)  y = Gemm(features, head, bias)"
+    body = (
+        f"{TRUNK}  pooled = GlobalAveragePool(maps)  features = Flatten(pooled)  y = Gemm(features,"
+        " head, bias)"
+    )
     weights = {"head": np.diag(np.float32([40, 40, 0])), "bias": np.float32([0, 0, 4])}
-    file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
+    file = write(
+        folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights
+    )
     return add_with_images(file, images, classes=("red", "blue", "dark"))
 
 
 def add_detector(folder: Path, images: Sequence[np.ndarray], **options: Any) -> Engine:
-    """It has YOLOv8's output, with a box for each quarter.  One convolution computes both positions and confidences of red lamps."""
+    """It has YOLOv8's output, with a box for each quarter.
+
+    One convolution computes both positions and confidences of red lamps.
+    """
     head = np.zeros((5, 3, 8, 8), np.float32)
     head[4, 0] = 0.6 / 64
     body = f"{TRUNK}  cells = Conv<strides = [8, 8]>(maps, head, bias)  y = Reshape(cells, flat)"
-    weights = {"head": head, "bias": np.float32([600, 600, 300, 300, 0]), "flat": np.int64([1, 5, 4])}
-    file = write(folder, f"(float[1,3,16,16] x) => (float[1,5,4] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
+    weights = {
+        "head": head,
+        "bias": np.float32([600, 600, 300, 300, 0]),
+        "flat": np.int64([1, 5, 4]),
+    }
+    file = write(
+        folder, f"(float[1,3,16,16] x) => (float[1,5,4] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights
+    )
     return add_with_images(file, images, **options)
 
 
@@ -101,16 +120,27 @@ def list_choices(folder: Path, *settings: str) -> set[str]:
     manifest = Engine(find_model(folder)).manifest
     scenario = load_scenario("local", settings=settings)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(action_set, "MAX_DECISIONS", sys.maxsize)  # a selection would depend on the measured times
+        # A selection would depend on the measured times.
+        patch.setattr(action_set, "MAX_DECISIONS", sys.maxsize)
         policy = RunningPolicy(ModelPolicy(pretrained_bundle(find_model(folder), scenario)))
+
     policy.keep_to(manifest, scenario.allowance)
-    return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}
+    return {
+        name_choice(find_techniques(manifest, each))
+        for each in policy.fallback.cost_model.decisions
+    } - {""}
 
 
-def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)])
+def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    engine = add_classifier(
+        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+    )
     evidence = engine.manifest.evidence["int8"]
-    assert (evidence.num_changed, evidence.num_examples) == (0, 25), "the calibration has seen a sixth"
+    assert (evidence.num_changed, evidence.num_examples) == (0, 25), (
+        "the calibration has seen a sixth"
+    )
     assert evidence.saved_traffic == 0, "only a codec saves traffic"
     print_added(report(find_model(tmp_path)), wide=True)
     assert "--degrade" in capsys.readouterr().out
@@ -119,7 +149,9 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Pat
 
 
 def test_only_measured_choices_are_offered(tmp_path: Path) -> None:
-    manifest = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]).manifest
+    manifest = add_classifier(
+        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+    ).manifest
     codecs = 'codecs=["jpeg75", "webp30/2", "fp16"]'
     for setting in (DEGRADE, 'lossy.always=["all"]'):
         offered = list_choices(tmp_path, setting, codecs)
@@ -127,8 +159,12 @@ def test_only_measured_choices_are_offered(tmp_path: Path) -> None:
     assert not {"webp30/2", "int8, fp16-codec"} & set(manifest.evidence)
 
 
-def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)])
+def test_a_copied_folder_still_says_that_it_had_no_labels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = add_classifier(
+        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+    )
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "other host"))
     assert not registry.is_unlabelled(engine.manifest.model)
     registry.add_folder(find_model(tmp_path))
@@ -136,7 +172,9 @@ def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkey
     assert not any(variant.accuracy for variant in report(find_model(tmp_path)).variants.values())
 
 
-def test_the_usual_class_does_not_hide_a_blind_variant(tmp_path: Path, break_int8: Callable[..., None]) -> None:
+def test_the_usual_class_does_not_hide_a_blind_variant(
+    tmp_path: Path, break_int8: Callable[..., None]
+) -> None:
     break_int8("head", 1, 0)
     images = [draw(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)]
     evidence = add_classifier(tmp_path, images).manifest.evidence
@@ -152,29 +190,48 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
     assert list_choices(tmp_path, 'lossy.always=["int8"]') == {"int8"}
     assert list_choices(tmp_path, 'lossy.always=["jpeg90/2"]') == {"jpeg90/2"}
     for number, lamp in enumerate((RED, BLUE)):
-        assert {outputs[0].argmax() for outputs in predictions(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
+        assert {
+            outputs[0].argmax()
+            for outputs in predictions(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")
+        } == {number}
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-@pytest.mark.parametrize(("prediction_type", "shape"), [("labels", (3,)), ("sequence", (5, 3)), ("map", (4, 4, 3)), ("embedding", (5, 3))])
+@pytest.mark.parametrize(
+    ("prediction_type", "shape"),
+    [("labels", (3,)), ("sequence", (5, 3)), ("map", (4, 4, 3)), ("embedding", (5, 3))],
+)
 def test_each_kind_of_prediction_has_evidence_that_can_fail(
-    tmp_path: Path, break_int8: Callable[..., None], prediction: str, shape: tuple[int, ...], is_broken: bool
+    tmp_path: Path,
+    break_int8: Callable[..., None],
+    prediction: str,
+    shape: tuple[int, ...],
+    is_broken: bool,
 ) -> None:
     break_int8("last", (2, 2), -2 if is_broken else 2.0001)
     ends = f"float{[1, *shape]}"
     file = write(
-        tmp_path, f"({ends} x) => ({ends} y) {{ a = MatMul(x, first)  b = Tanh(a)  y = MatMul(b, last) }}", first=EYE, last=2 * EYE
+        tmp_path,
+        f"({ends} x) => ({ends} y) {{ a = MatMul(x, first)  b = Tanh(a)  y = MatMul(b, last) }}",
+        first=EYE,
+        last=2 * EYE,
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
     classes = None if prediction == "embedding" else ("a", "b", "c")
-    evidence = add(file, unlabelled=sample, variants=BOTH, prediction_type=prediction, classes=classes).manifest.evidence["int8"]
+    evidence = add(
+        file, unlabelled=sample, variants=BOTH, prediction_type=prediction, classes=classes
+    ).manifest.evidence["int8"]
     assert evidence.num_examples >= 20
     assert (evidence.agreement < 0.8) == is_broken
 
 
 @pytest.mark.long
-def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
+def test_frames_without_objects_are_no_evidence(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    engine = add_detector(
+        tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",)
+    )
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
     assert not list_choices(tmp_path, DEGRADE)
@@ -186,22 +243,37 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("fault", "is_trusted"), [(("bias", 4, 0.0001), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
+    ("fault", "is_trusted"),
+    [
+        (("bias", 4, 0.0001), True),
+        (("head", 4, 0), False),
+        (("bias", 4, 0.3), False),
+        (("bias", 4, 5), False),
+    ],
 )
 @pytest.mark.usefixtures("_no_image_codecs")
 def test_a_detector_may_neither_lose_objects_nor_invent_them(
     tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
 ) -> None:
     break_int8(*fault)
-    engine = add_detector(tmp_path, [draw(seed, lamp) for seed in range(30) for lamp in (RED, None)], boxes="yolov8", classes=("lamp",))
+    engine = add_detector(
+        tmp_path,
+        [draw(seed, lamp) for seed in range(30) for lamp in (RED, None)],
+        boxes="yolov8",
+        classes=("lamp",),
+    )
     evidence = engine.manifest.evidence["int8"]
     assert evidence.num_examples >= 20
     assert (evidence.agreement > 0.8) == is_trusted
 
 
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
-    engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], prediction_type="tensors")
-    assert engine.manifest.evidence["int8"].flaw, "a constant would give all predictions of this sample"
+    engine = add_detector(
+        tmp_path, [draw(seed, RED) for seed in range(20)], prediction_type="tensors"
+    )
+    assert engine.manifest.evidence["int8"].flaw, (
+        "a constant would give all predictions of this sample"
+    )
     assert not list_choices(tmp_path, DEGRADE)
     for outputs in predictions(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
         assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
@@ -212,16 +284,37 @@ def test_small_values_count_in_an_output_of_unknown_meaning(
     tmp_path: Path, break_int8: Callable[..., None], gain: float, num_changed: int
 ) -> None:
     break_int8("gain", (7, 7), gain)
-    text = "(float[1,8] x) => (float[1,8] y) { a = MatMul(x, same)  b = Abs(a)  y = MatMul(b, gain) }"
-    file = write(tmp_path, text, same=np.eye(8, dtype=np.float32), gain=np.diag(np.float32([600] * 7 + [0.01])))
+    text = (
+        "(float[1,8] x) => (float[1,8] y) { a = MatMul(x, same)  b = Abs(a)  y = MatMul(b, gain) }"
+    )
+    file = write(
+        tmp_path,
+        text,
+        same=np.eye(8, dtype=np.float32),
+        gain=np.diag(np.float32([600] * 7 + [0.01])),
+    )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, 8), np.float32))
-    evidence = add(file, unlabelled=sample, variants=BOTH, prediction_type="tensors").manifest.evidence["int8"]
+    evidence = add(
+        file, unlabelled=sample, variants=BOTH, prediction_type="tensors"
+    ).manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
 
 
-def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_it(tmp_path: Path) -> None:
-    body = "a = MatMul(x, first)  b = Tanh(a)  early = MatMul(b, wrong)  c = MatMul(b, second)  d = Tanh(c)  y = MatMul(d, last)"
-    file = write(tmp_path, f"(float[1,3] x) => (float[1,3] early, float[1,3] y) {{ {body} }}", first=EYE, wrong=-EYE, second=EYE, last=EYE)
+def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_it(
+    tmp_path: Path,
+) -> None:
+    body = (
+        "a = MatMul(x, first)  b = Tanh(a)  early = MatMul(b, wrong)  c = MatMul(b, second)  d ="
+        " Tanh(c)  y = MatMul(d, last)"
+    )
+    file = write(
+        tmp_path,
+        f"(float[1,3] x) => (float[1,3] early, float[1,3] y) {{ {body} }}",
+        first=EYE,
+        wrong=-EYE,
+        second=EYE,
+        last=EYE,
+    )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((150, 3), np.float32))
     add(file, unlabelled=sample, has_exits=True, prediction_type="class")
     built = report(find_model(tmp_path))
@@ -231,26 +324,38 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
     assert evidence["exits 0-1"].num_changed == 0
 
 
-def test_int8_without_a_quantised_layer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_int8_without_a_quantised_layer_is_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(layer_choice, "MIN_FLOPS", 1e9)
     manifest = add_classifier(tmp_path, [draw(seed) for seed in range(12)]).manifest
     assert list(manifest.variants) == ["fp32"]
     assert "no int8 variant, because no layer gains time from integers" in manifest.notes
 
 
-def test_a_variant_that_gives_nan_is_left_out(tmp_path: Path, break_int8: Callable[..., None]) -> None:
+def test_a_variant_that_gives_nan_is_left_out(
+    tmp_path: Path, break_int8: Callable[..., None]
+) -> None:
     break_int8("bias", 0, np.nan)
     manifest = add_classifier(tmp_path, [draw(0)]).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any("no int8 variant, because it fails on an example" in note for note in manifest.notes)
 
 
-def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     run = Engine.run
 
-    def lose_tensors(engine: Engine, variant: str, start: int, stop: int, exit: int | None, tensors: Any) -> list[np.ndarray]:
+    def lose_tensors(
+        engine: Engine, variant: str, start: int, stop: int, exit: int | None, tensors: Any
+    ) -> list[np.ndarray]:
         outputs = run(engine, variant, start, stop, exit, tensors)
-        return [np.zeros_like(each) for each in outputs] if variant == "int8" and exit is None else outputs
+        return (
+            [np.zeros_like(each) for each in outputs]
+            if variant == "int8" and exit is None
+            else outputs
+        )
 
     monkeypatch.setattr(Engine, "run", lose_tensors)
     manifest = add_classifier(tmp_path, [draw(0, RED)]).manifest

@@ -17,7 +17,9 @@ def test_a_disturbed_timing_does_not_change_the_line() -> None:
 
 
 def test_the_line_fits_files_of_almost_equal_size() -> None:
-    """The larger half was timed while the host was twice as slow, so the slope between the halves is far too steep."""
+    """The larger half was timed while the host was twice as slow, so the slope between the halves
+    is far too steep.
+    """
     sizes_bytes = np.arange(770.0, 790.0)
     times_s = np.repeat([35e-6, 70e-6], 10)
 

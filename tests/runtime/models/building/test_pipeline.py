@@ -22,7 +22,8 @@ from tests.runtime.models.small_networks import Skip, stripes
 FACTORY = f"{__name__}:skipping"
 VARIANTS = ("fp32", "lowres", "pruned+int8", "slim")
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # torch exports four networks, which takes seconds, or minutes on a busy host
+# torch exports four networks, which takes seconds, or minutes on a busy host.
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 def skipping(channels: int = 1, num_classes: int = 3, width: float = 1.0) -> nn.Module:
@@ -30,7 +31,15 @@ def skipping(channels: int = 1, num_classes: int = 3, width: float = 1.0) -> nn.
     a, b = round(16 * width), round(32 * width)
     stem = nn.Sequential(nn.Conv2d(channels, a, 3, 1, 1, bias=False), nn.BatchNorm2d(a), nn.ReLU())
     down = nn.Sequential(nn.Conv2d(a, b, 3, 2, 1, bias=False), nn.BatchNorm2d(b), nn.ReLU())
-    return nn.Sequential(stem, Skip(a), down, Skip(b), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(b, num_classes))
+    return nn.Sequential(
+        stem,
+        Skip(a),
+        down,
+        Skip(b),
+        nn.AdaptiveAvgPool2d(1),
+        nn.Flatten(),
+        nn.Linear(b, num_classes),
+    )
 
 
 def no_width(num_classes: int = 3) -> nn.Module:
@@ -68,7 +77,11 @@ def directory(spec: ModelSpec, tmp_path_factory: pytest.TempPathFactory) -> Path
 
 def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> None:
     """Input shape, classes and the default name follow from the data."""
-    assert (spec.input.shape, spec.input.dtype, spec.scale_pixels) == ((1, 1, 12, 12), "uint8", True)
+    assert (spec.input.shape, spec.input.dtype, spec.scale_pixels) == (
+        (1, 1, 12, 12),
+        "uint8",
+        True,
+    )
     assert spec.arguments == {"channels": 1, "num_classes": 3}
     assert spec.dataset == str(data)
     assert len(spec.data_sha256) == 64
@@ -88,7 +101,11 @@ def test_every_variant_keeps_stages_and_exits(directory: Path) -> None:
     assert {info.cuts[0] for info in infos.values()} == {infos["fp32"].cuts[0]}
     assert infos["pruned+int8"].flops <= infos["fp32"].flops / 2
     assert infos["slim"].flops <= infos["fp32"].flops / 4
-    assert infos["slim"].num_parameters < infos["fp32"].num_parameters == infos["lowres"].num_parameters
+    assert (
+        infos["slim"].num_parameters
+        < infos["fp32"].num_parameters
+        == infos["lowres"].num_parameters
+    )
     assert min(info.accuracy["test"][-1] for info in infos.values()) > 0.9
     assert all(info.stored_bytes > 0 and len(info.exit_thresholds) == 1 for info in infos.values())
 
@@ -101,20 +118,33 @@ def test_every_variant_splits_transparently(directory: Path, variant: str) -> No
     for exit, end in enumerate(engine.manifest.exit_ends):
         (whole,) = engine.run(variant, 0, end, exit, [image])
         for cut in range(1, end + 1):
-            (parts,) = engine.run(variant, cut, end, exit, engine.run(variant, 0, cut, None, [image]))
+            (parts,) = engine.run(
+                variant, cut, end, exit, engine.run(variant, 0, cut, None, [image])
+            )
             np.testing.assert_allclose(parts, whole, rtol=1e-4, atol=1e-4)
 
 
-def test_another_variant_takes_the_weights_that_are_there(directory: Path, spec: ModelSpec, tmp_path: Path) -> None:
+def test_another_variant_takes_the_weights_that_are_there(
+    directory: Path, spec: ModelSpec, tmp_path: Path
+) -> None:
     """Adding a variant does not train the network again."""
     first = msgspec.structs.replace(spec, name="first", variants=("fp32",))
     phases: list[str] = []
-    again = build_spec(first, tmp_path, lambda phase, share: phases.append(phase), earlier=directory)
+    again = build_spec(
+        first, tmp_path, lambda phase, share: phases.append(phase), earlier=directory
+    )
     assert not any("training" in phase for phase in phases)
-    hashes = [{path.name: path.read_bytes() for path in (each / "fp32").iterdir()} for each in (again, directory)]
+    hashes = [
+        {path.name: path.read_bytes() for path in (each / "fp32").iterdir()}
+        for each in (again, directory)
+    ]
     assert hashes[0] == hashes[1]
     added = add_variant(first, "pruned", 0.3)
-    assert (added.variants, added.flops_shares, added.name) == (("fp32", "pruned"), {"pruned": 0.3}, "first")
+    assert (added.variants, added.flops_shares, added.name) == (
+        ("fp32", "pruned"),
+        {"pruned": 0.3},
+        "first",
+    )
 
 
 def test_changed_data_are_noticed(data: Path, tmp_path: Path) -> None:
@@ -126,7 +156,11 @@ def test_changed_data_are_noticed(data: Path, tmp_path: Path) -> None:
     write_folder(tmp_path, "train", part.images[:, 0, 0], part.labels.astype(np.uint8))
     with pytest.raises(InvalidDataset, match="has changed since 'own' was built"):
         build_spec(spec, tmp_path / "cache")
-    assert make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own")).data_sha256 != spec.data_sha256
+
+    assert (
+        make_spec(FACTORY, ModelOptions(data=str(tmp_path), name="own")).data_sha256
+        != spec.data_sha256
+    )
 
 
 @pytest.mark.parametrize(
@@ -139,7 +173,9 @@ def test_changed_data_are_noticed(data: Path, tmp_path: Path) -> None:
         ("generator", ModelOptions(), "generator"),
     ],
 )
-def test_what_cannot_be_is_refused_before_training(target: str, options: ModelOptions, message: str, data: Path, tmp_path: Path) -> None:
+def test_what_cannot_be_is_refused_before_training(
+    target: str, options: ModelOptions, message: str, data: Path, tmp_path: Path
+) -> None:
     """A network that does not match the data or the options is refused before training."""
     spec = make_spec(target, msgspec.structs.replace(options, data=str(data), name="own"))
     phases: list[str] = []

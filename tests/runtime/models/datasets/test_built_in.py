@@ -49,15 +49,26 @@ def assert_same(got: dict[str, Examples], expected: dict[str, Examples]) -> None
             np.testing.assert_array_equal(getattr(got[name], kind), getattr(part, kind))
 
 
-def test_what_is_kept_is_what_was_made(filled: Path, splits: dict[str, Examples], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_is_kept_is_what_was_made(
+    filled: Path, splits: dict[str, Examples], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Cached data equal the original ones, are read without scikit-learn, and depend on the seed."""
     monkeypatch.setenv("DRLCTL_CACHE", str(filled))
     read = load_dataset("digits")
     assert read.classes == digits.CLASSES
     assert_same(read.splits, splits)
     test = splits["test"]
-    ran = subprocess.run([sys.executable, "-c", READ], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[4])
-    assert ran.stdout.split() == [hashlib.sha256(test.images.tobytes() + test.labels.tobytes()).hexdigest(), "False"]
+    ran = subprocess.run(
+        [sys.executable, "-c", READ],
+        capture_output=True,
+        text=True,
+        check=True,
+        cwd=Path(__file__).parents[4],
+    )
+    assert ran.stdout.split() == [
+        hashlib.sha256(test.images.tobytes() + test.labels.tobytes()).hexdigest(),
+        "False",
+    ]
     assert_same(load_dataset("digits", 3).splits, digits.load_splits(3))
     assert len(list((filled / "datasets").iterdir())) == 2
 
@@ -78,14 +89,19 @@ def test_a_damaged_file_is_made_again(
     whole = path.read_bytes()
     middle = len(whole) // 2
     flipped = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
-    path.write_bytes({"torn": whole[:-1000], "flipped": flipped, "foreign": b"nonsense", "empty": b""}[damage])
+    path.write_bytes(
+        {"torn": whole[:-1000], "flipped": flipped, "foreign": b"nonsense", "empty": b""}[damage]
+    )
     assert_same(load_dataset("digits").splits, splits)
     assert "is damaged and will be replaced" in caplog.text
     assert path.read_bytes() == whole
 
 
 def test_a_cache_that_cannot_be_written_costs_only_time(
-    splits: dict[str, Examples], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    splits: dict[str, Examples],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Without a writable cache, the data are available with a warning."""
     (tmp_path / "file").write_text("")

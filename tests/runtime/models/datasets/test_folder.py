@@ -28,7 +28,9 @@ def test_grey_images_keep_one_channel(tmp_path: Path) -> None:
     found = folder.load(tmp_path)
     assert found.classes == ("cat", "dog")
     assert found.splits["train"].labels.tolist() == [0, 0, 1]
-    np.testing.assert_array_equal(found.splits["train"].images[:, 0, 0], np.stack([GREY + 1, GREY + 2, GREY]))
+    np.testing.assert_array_equal(
+        found.splits["train"].images[:, 0, 0], np.stack([GREY + 1, GREY + 2, GREY])
+    )
 
 
 def test_one_coloured_image_makes_all_coloured(tmp_path: Path) -> None:
@@ -71,11 +73,21 @@ def test_a_class_may_be_called_train(tmp_path: Path) -> None:
 
 def test_parts_in_a_subfolder_are_found(tmp_path: Path) -> None:
     """A clone of a data set's repository can be used as it is."""
-    for name in ("samples/1.png", "data/train/fruit/a/1.png", "data/train/b/1.png", "data/test/b/1.png", "data/icons/b/1.png"):
+    for name in (
+        "samples/1.png",
+        "data/train/fruit/a/1.png",
+        "data/train/b/1.png",
+        "data/test/b/1.png",
+        "data/icons/b/1.png",
+    ):
         write_image(tmp_path / name, GREY)
+
     found = folder.load(tmp_path)
     assert found.classes == ("b", "fruit/a")
-    assert {part: len(examples.labels) for part, examples in found.splits.items()} == {"train": 2, "test": 1}
+    assert {part: len(examples.labels) for part, examples in found.splits.items()} == {
+        "train": 2,
+        "test": 1,
+    }
 
 
 def test_mixed_sizes_name_two_offenders(tmp_path: Path) -> None:
@@ -102,7 +114,9 @@ def test_one_class_is_not_enough(tmp_path: Path) -> None:
         folder.load(tmp_path)
 
 
-def test_huge_images_are_refused_by_their_headers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_images_are_refused_by_their_headers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An image with too many pixels is refused before it is decoded."""
     write_image(tmp_path / "a" / "1.png", GREY)
     write_image(tmp_path / "b" / "1.png", GREY)

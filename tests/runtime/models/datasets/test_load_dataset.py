@@ -36,11 +36,16 @@ def test_splits_are_disjoint_whole_and_stratified(num_classes: int, each: int, s
     """Splits are disjoint, complete and stratified by class."""
     labels = np.repeat(np.arange(num_classes), each)
     splits = complete_splits({"train": numbered(labels)}, seed)
-    assert sorted(number for part in splits.values() for number in numbers(part)) == list(range(len(labels)))
+    assert sorted(number for part in splits.values() for number in numbers(part)) == list(
+        range(len(labels))
+    )
     for part in splits.values():
         counts = np.bincount(part.labels, minlength=num_classes)
         assert counts.max() - counts.min() <= 1
-        assert all(label == labels[number] for label, number in zip(part.labels, numbers(part), strict=True))
+        assert all(
+            label == labels[number]
+            for label, number in zip(part.labels, numbers(part), strict=True)
+        )
 
 
 def test_seed_decides() -> None:
@@ -92,7 +97,11 @@ def test_digits_are_built_in() -> None:
     """`digits` needs no path, and the error for an unknown name lists the built-in ones."""
     dataset = load_dataset("digits", 3)
     assert dataset.classes == tuple("0123456789")
-    assert {split: len(part.labels) for split, part in dataset.splits.items()} == {"train": 1100, "validation": 337, "test": 360}
+    assert {split: len(part.labels) for split, part in dataset.splits.items()} == {
+        "train": 1100,
+        "validation": 337,
+        "test": 360,
+    }
     with pytest.raises(InvalidDataset, match="use digits or the path of a directory"):
         load_dataset("no/such/place")
 

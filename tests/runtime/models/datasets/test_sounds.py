@@ -25,7 +25,9 @@ RATE_HZ = 8000
 FACTORY = f"{__name__}:Loudness"
 
 
-def read_sound(file: Path, shape: tuple[int, ...], rate_hz: int, *, standardise: bool = False) -> np.ndarray:
+def read_sound(
+    file: Path, shape: tuple[int, ...], rate_hz: int, *, standardise: bool = False
+) -> np.ndarray:
     return fit_samples(read_samples(file, rate_hz), shape, standardise=standardise)
 
 
@@ -62,7 +64,11 @@ def test_channels_are_averaged_and_the_length_fits(tmp_path: Path) -> None:
     np.testing.assert_array_equal(read_sound(path, (1, 2), RATE_HZ), [[0.25, -1]])
 
 
-@pytest.mark.parametrize("values", [np.uint8([128, 192, 0]), np.int32([0, 1 << 30, -(1 << 31)]), np.float32([0, 0.5, -1])], ids=str)
+@pytest.mark.parametrize(
+    "values",
+    [np.uint8([128, 192, 0]), np.int32([0, 1 << 30, -(1 << 31)]), np.float32([0, 0.5, -1])],
+    ids=str,
+)
 def test_samples_of_every_size_are_read(values: np.ndarray, tmp_path: Path) -> None:
     """Integers of 8 and 32 bits and floats are all in -1..1."""
     wavfile.write(tmp_path / "a.wav", RATE_HZ, values)
@@ -70,18 +76,28 @@ def test_samples_of_every_size_are_read(values: np.ndarray, tmp_path: Path) -> N
 
 
 def test_the_extensible_header_is_read(tmp_path: Path) -> None:
-    """Microphone arrays write it.  Source of its layout: WAVEFORMATEXTENSIBLE in Microsoft's documentation."""
+    """Microphone arrays write it.
+
+    Source of its layout: WAVEFORMATEXTENSIBLE in Microsoft's documentation.
+    """
     pcm = uuid.UUID("00000001-0000-0010-8000-00aa00389b71").bytes_le
     layout = struct.pack("<HHIIHHHHI", 0xFFFE, 2, RATE_HZ, 4 * RATE_HZ, 4, 16, 22, 16, 3) + pcm
-    chunks = b"".join(name + struct.pack("<I", len(data)) + data for name, data in ((b"fmt ", layout), (b"data", b"\x00\x40" * 4)))
-    (tmp_path / "a.wav").write_bytes(b"RIFF" + struct.pack("<I", 4 + len(chunks)) + b"WAVE" + chunks)
+    chunks = b"".join(
+        name + struct.pack("<I", len(data)) + data
+        for name, data in ((b"fmt ", layout), (b"data", b"\x00\x40" * 4))
+    )
+    (tmp_path / "a.wav").write_bytes(
+        b"RIFF" + struct.pack("<I", 4 + len(chunks)) + b"WAVE" + chunks
+    )
     np.testing.assert_array_equal(read_sound(tmp_path / "a.wav", (2,), RATE_HZ), [0.5, 0.5])
 
 
 def test_a_sound_is_standardised_before_it_is_padded(tmp_path: Path) -> None:
     """The zeros do not count for mean and variance."""
     path = save_sound(tmp_path / "a.wav", np.array([[0], [16384]]))
-    np.testing.assert_allclose(read_sound(path, (3,), RATE_HZ, standardise=True), [-1, 1, 0], atol=1e-5)
+    np.testing.assert_allclose(
+        read_sound(path, (3,), RATE_HZ, standardise=True), [-1, 1, 0], atol=1e-5
+    )
 
 
 def test_other_files_are_refused(tmp_path: Path) -> None:
@@ -99,15 +115,24 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     for name, level in {"loud": 20000, "quiet": 2000}.items():
         for number in range(12):
-            save_sound(tmp_path / "sounds" / name / f"{number}.wav", rng.integers(-level, level, (300 + number, 1)))
+            save_sound(
+                tmp_path / "sounds" / name / f"{number}.wav",
+                rng.integers(-level, level, (300 + number, 1)),
+            )
+
     data = str(tmp_path / "sounds")
-    manifest = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256))), tmp_path))
+    manifest = load_manifest(
+        build_spec(add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256))), tmp_path)
+    )
     assert (manifest.classes, manifest.sampling_rate_hz) == (("loud", "quiet"), RATE_HZ)
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
-    unlabelled = load_manifest(build_spec(add_spec(FACTORY, ModelOptions(unlabelled=data, shape=(1, 1, 256))), tmp_path))
+    unlabelled = load_manifest(
+        build_spec(add_spec(FACTORY, ModelOptions(unlabelled=data, shape=(1, 1, 256))), tmp_path)
+    )
     assert unlabelled.variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidConfig, match="or 1x16000 for sounds"):
         add_spec(FACTORY, ModelOptions(data=data))
+
     with pytest.raises(InvalidConfig, match=r"one input of float32, like \[1, T\], got int64"):
         add_spec(FACTORY, ModelOptions(data=data, shape=(1, 256), dtype="int64"))
     with pytest.raises(InvalidConfig, match=r"got float32\[1, 80, 300\]; give others as arrays"):

@@ -17,9 +17,14 @@ def idx_bytes(values: np.ndarray) -> bytes:
     return header + values.astype(np.uint8).tobytes()
 
 
-def write_idx(path: Path, prefix: str, images: np.ndarray, labels: np.ndarray, *, packed: bool = False) -> None:
+def write_idx(
+    path: Path, prefix: str, images: np.ndarray, labels: np.ndarray, *, packed: bool = False
+) -> None:
     """Write images [N, H, W] and labels [N] under MNIST's file names."""
-    for name, values in ((f"{prefix}-images-idx3-ubyte", images), (f"{prefix}-labels-idx1-ubyte", labels)):
+    for name, values in (
+        (f"{prefix}-images-idx3-ubyte", images),
+        (f"{prefix}-labels-idx1-ubyte", labels),
+    ):
         data = idx_bytes(values)
         if packed:
             (path / f"{name}.gz").write_bytes(gzip.compress(data))
@@ -29,7 +34,11 @@ def write_idx(path: Path, prefix: str, images: np.ndarray, labels: np.ndarray, *
 
 def write_cifar(file: Path, images: np.ndarray, labels: Sequence[int]) -> None:
     """Write images [N, 3, 32, 32] as CIFAR records."""
-    file.write_bytes(b"".join(bytes((label,)) + image.tobytes() for image, label in zip(images, labels, strict=True)))
+    file.write_bytes(
+        b"".join(
+            bytes((label,)) + image.tobytes() for image, label in zip(images, labels, strict=True)
+        )
+    )
 
 
 def write_image(file: Path, values: np.ndarray) -> None:

@@ -17,10 +17,16 @@ from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_se
 
 
 def graph(
-    nodes: list[onnx.NodeProto], constants: dict[str, list[int]], inputs: tuple[int, ...], outputs: tuple[int, ...]
+    nodes: list[onnx.NodeProto],
+    constants: dict[str, list[int]],
+    inputs: tuple[int, ...],
+    outputs: tuple[int, ...],
 ) -> onnx.ModelProto:
     """A float model x -> y with batch size one and integer constants."""
-    weights = [numpy_helper.from_array(np.array(values, np.int64), name) for name, values in constants.items()]
+    weights = [
+        numpy_helper.from_array(np.array(values, np.int64), name)
+        for name, values in constants.items()
+    ]
     body = helper.make_graph(
         nodes,
         "segment",
@@ -33,7 +39,12 @@ def graph(
 
 def batched(single: onnx.ModelProto, weights: Weights = NO_WEIGHTS) -> tuple[onnx.ModelProto, str]:
     """`enable_batches` of a model with fixed shapes."""
-    return enable_batches(single, [read_tensor_spec(value, value.name) for value in single.graph.input], {"x": 2}, weights)
+    return enable_batches(
+        single,
+        [read_tensor_spec(value, value.name) for value in single.graph.input],
+        {"x": 2},
+        weights,
+    )
 
 
 def test_every_segment_of_a_built_model_is_open(digits_model: Path) -> None:
@@ -42,13 +53,19 @@ def test_every_segment_of_a_built_model_is_open(digits_model: Path) -> None:
         assert all(file.any_batch for file in info.segments.values())
         for file in list(info.segments.values())[::7]:
             segment = onnx.load(digits_model / file.path, load_external_data=False)
-            assert [value.type.tensor_type.shape.dim[0].dim_param for value in segment.graph.output] == [BATCH]
+            assert [
+                value.type.tensor_type.shape.dim[0].dim_param for value in segment.graph.output
+            ] == [BATCH]
 
 
 def test_weights_kept_elsewhere_are_those_of_the_check() -> None:
-    """A segment whose weights are stored separately can be converted, and keeps the references to them."""
+    """A segment whose weights are stored separately can be converted, and keeps the references to
+    them.
+    """
     single = graph([helper.make_node("MatMul", ["x", "w"], ["y"])], {}, (1, 3), (1, 2))
-    reference = TensorProto(name="w", data_type=TensorProto.FLOAT, dims=(3, 2), data_location=TensorProto.EXTERNAL)
+    reference = TensorProto(
+        name="w", data_type=TensorProto.FLOAT, dims=(3, 2), data_location=TensorProto.EXTERNAL
+    )
     reference.external_data.add(key="location", value="weights")
     single.graph.initializer.append(reference)
     opened, reason = batched(single, {"w": np.arange(6, dtype=np.float32).reshape(3, 2)})
@@ -58,7 +75,9 @@ def test_weights_kept_elsewhere_are_those_of_the_check() -> None:
 
 @pytest.mark.parametrize("allowzero", [0, 1])
 def test_constant_reshape_keeps_its_batch(allowzero: int) -> None:
-    """A reshape with a constant shape gets a dynamic batch, and others with the same constant stay the same."""
+    """A reshape with a constant shape gets a dynamic batch, and others with the same constant stay
+    the same.
+    """
     nodes = [
         helper.make_node("Reshape", ["x", "flat"], ["rows"], allowzero=allowzero),
         helper.make_node("Reshape", ["bias", "flat"], ["row"]),
@@ -74,7 +93,12 @@ def test_constant_reshape_keeps_its_batch(allowzero: int) -> None:
 
 def test_no_constant_is_left_unread() -> None:
     """Constants that are not used after the conversion are removed."""
-    single = graph([helper.make_node("Reshape", ["x", "flat"], ["y"])], {"flat": [1, 6], "other": [1]}, (1, 2, 3), (1, 6))
+    single = graph(
+        [helper.make_node("Reshape", ["x", "flat"], ["y"])],
+        {"flat": [1, 6], "other": [1]},
+        (1, 2, 3),
+        (1, 6),
+    )
     assert {tensor.name for tensor in open_batch_axis(single).graph.initializer} == {"y_shape"}
 
 
@@ -100,7 +124,9 @@ def test_no_leading_axis_of_one_is_refused(shape: tuple[int, ...]) -> None:
         ([helper.make_node("Slice", ["x", "from", "to"], ["y"])], {"from": [0], "to": [1]}),
     ],
 )
-def test_batch_that_does_not_reach_the_output_is_refused(nodes: list[onnx.NodeProto], constants: dict[str, list[int]]) -> None:
+def test_batch_that_does_not_reach_the_output_is_refused(
+    nodes: list[onnx.NodeProto], constants: dict[str, list[int]]
+) -> None:
     """A model whose output has no batch axis is refused."""
     with pytest.raises(InvalidConfig, match="y"):
         open_batch_axis(graph(nodes, constants, (1, 3), (1, 3)))
@@ -116,7 +142,9 @@ def test_mixed_batch_is_refused() -> None:
 
 @pytest.mark.parametrize("axes", [[], [0, 1], [-2, -1]])
 def test_rows_that_meet_only_for_rare_inputs_are_not_batched(axes: list[int]) -> None:
-    """The largest value of the whole batch changes the prediction only if it is above 100, which random rows never are."""
+    """The largest value of the whole batch changes the prediction only if it is above 100, which
+    random rows never are.
+    """
     nodes = [
         helper.make_node("ReduceMax", ["x", "axes"], ["top"]),
         helper.make_node("Cast", ["limit"], ["floor"], to=TensorProto.FLOAT),

@@ -11,9 +11,23 @@ from onnx import TensorProto, helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.cut_points import MAX_CUT_TENSORS, SAME_WORK_FRACTION, CutPoint, choose_cuts, find_cuts
+from drlctl.runtime.models.graph.cut_points import (
+    MAX_CUT_TENSORS,
+    SAME_WORK_FRACTION,
+    CutPoint,
+    choose_cuts,
+    find_cuts,
+)
 from drlctl.runtime.models.graph.partition import stage_at
-from tests.runtime.models.graphs import CHANNELS, SHAPE, SIDE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
+from tests.runtime.models.graphs import (
+    CHANNELS,
+    SHAPE,
+    SIDE,
+    GraphWriter,
+    assert_splits_transparently,
+    chain_of_blocks,
+    run,
+)
 from tests.runtime.models.stages import stage
 
 SPEC = TensorSpec(shape=SHAPE, dtype="float32")
@@ -23,7 +37,14 @@ ELEMENTS = 4 * 6 * 6
 
 
 def candidate(position: int, num_bytes: int, flops: int, exits: tuple[int, ...] = ()) -> CutPoint:
-    return CutPoint(position=position, tensors=(f"t{position}",), specs=(SPEC,), num_bytes=num_bytes, flops=flops, exits=exits)
+    return CutPoint(
+        position=position,
+        tensors=(f"t{position}",),
+        specs=(SPEC,),
+        num_bytes=num_bytes,
+        flops=flops,
+        exits=exits,
+    )
 
 
 def test_cuts_of_a_block_are_counted_by_hand() -> None:
@@ -44,7 +65,9 @@ def test_cuts_of_a_block_are_counted_by_hand() -> None:
 
 
 def test_exits_leave_where_their_heads_begin() -> None:
-    """An early exit branches off at the output of its block, and its head is not part of the backbone."""
+    """An early exit branches off at the output of its block, and its head is not part of the
+    backbone.
+    """
     found = find_cuts(chain_of_blocks(3, (1, 2)).graph)
     leaving = {exit: cut.position for cut in found for exit in cut.exits}
     assert leaving == {0: 6, 1: 11, 2: 18}
@@ -67,8 +90,15 @@ def test_a_head_that_reaches_far_back_keeps_its_tensors_alive() -> None:
 def test_work_on_constants_is_in_no_stage() -> None:
     """Operations on constants belong to no stage."""
     writer = GraphWriter()
-    shape = writer.add("Constant", value=helper.make_tensor("shape", TensorProto.INT64, (4,), SHAPE))
-    bias = writer.add("Relu", writer.add("ConstantOfShape", shape, value=helper.make_tensor("v", TensorProto.FLOAT, (1,), (0.5,))))
+    shape = writer.add(
+        "Constant", value=helper.make_tensor("shape", TensorProto.INT64, (4,), SHAPE)
+    )
+    bias = writer.add(
+        "Relu",
+        writer.add(
+            "ConstantOfShape", shape, value=helper.make_tensor("v", TensorProto.FLOAT, (1,), (0.5,))
+        ),
+    )
     model = writer.model([writer.head(writer.conv(writer.add("Add", writer.conv("x"), bias)))])
     found = find_cuts(model.graph)
     assert [cut.tensors for cut in found] == [("x",), ("t3",), ("t4",), ("t5",), ("t6",), ("t7",)]
@@ -81,9 +111,15 @@ def test_work_on_constants_is_in_no_stage() -> None:
 def test_no_cut_is_larger_than_a_message() -> None:
     """Cuts above the size limit of a message are left out, and too large inputs are refused."""
     writer = GraphWriter()
-    wide = writer.add("Relu", writer.add("Expand", writer.conv("x"), writer.extents(2**18, CHANNELS, SIDE, SIDE)))
+    wide = writer.add(
+        "Relu", writer.add("Expand", writer.conv("x"), writer.extents(2**18, CHANNELS, SIDE, SIDE))
+    )
     narrow = writer.add("ReduceMean", wide, writer.extents(0), keepdims=1)
-    assert [cut.tensors for cut in find_cuts(writer.model([writer.head(narrow)]).graph)[:3]] == [("x",), ("t0",), ("t3",)]
+    assert [cut.tensors for cut in find_cuts(writer.model([writer.head(narrow)]).graph)[:3]] == [
+        ("x",),
+        ("t0",),
+        ("t3",),
+    ]
     writer = GraphWriter()
     with pytest.raises(InvalidModel, match="a message can have at most"):
         find_cuts(writer.model([writer.head(writer.conv("x"))], (1, CHANNELS, 2160, 3840)).graph)
@@ -91,22 +127,35 @@ def test_no_cut_is_larger_than_a_message() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("widths", [(3, 3, 3), (3, 5, 4)])
-def test_outputs_of_one_depth_or_of_several_shapes_are_one_prediction(widths: tuple[int, ...]) -> None:
-    """Three outputs, two of them from the same depth, are one exit, and every cut carries what they need."""
+def test_outputs_of_one_depth_or_of_several_shapes_are_one_prediction(
+    widths: tuple[int, ...],
+) -> None:
+    """Three outputs, two of them from the same depth, are one exit, and every cut carries what they
+    need.
+    """
     writer = GraphWriter()
     backbone = writer.block("x")
     last = writer.block(backbone)
-    model = writer.model([writer.head(source, width) for source, width in zip((backbone, backbone, last), widths, strict=True)])
+    model = writer.model(
+        [
+            writer.head(source, width)
+            for source, width in zip((backbone, backbone, last), widths, strict=True)
+        ]
+    )
     image = np.random.default_rng(0).normal(size=SHAPE).astype(np.float32)
     graph = stage_at(model, find_cuts(model.graph))
     assert [len(exit) for exit in graph.exit_outputs] == [3]
     for cut in range(1, graph.num_stages + 1):
-        prediction = run(graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), [image]))
+        prediction = run(
+            graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), [image])
+        )
         for found, expected in zip(prediction, run(model, [image]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize(("branches", "possible"), [(MAX_CUT_TENSORS, True), (MAX_CUT_TENSORS + 1, False)])
+@pytest.mark.parametrize(
+    ("branches", "possible"), [(MAX_CUT_TENSORS, True), (MAX_CUT_TENSORS + 1, False)]
+)
 def test_no_cut_has_more_tensors_than_a_message(branches: int, possible: bool) -> None:
     """The cut across all branches exists only if a message can carry it."""
     writer = GraphWriter()
@@ -147,14 +196,22 @@ def test_a_dominated_cut_is_dropped() -> None:
 
 def test_the_widest_gap_is_filled_first() -> None:
     """The next cut goes into the middle half of the largest gap, where it has the fewest bytes."""
-    found = [candidate(index, 100 - index, 100 * index) for index in range(10)] + [candidate(10, 1, 1000, (0,))]
+    found = [candidate(index, 100 - index, 100 * index) for index in range(10)] + [
+        candidate(10, 1, 1000, (0,))
+    ]
     assert [cut.position for cut in choose_cuts(found, 2)] == [0, 7, 10]
     assert [cut.position for cut in choose_cuts(found, 3)] == [0, 5, 7, 10]
 
 
 def test_what_must_be_there_is_there_or_refused() -> None:
     """Exits are always kept, and too few stages for them are refused."""
-    found = [candidate(0, 10, 0), candidate(1, 900, 300, (0,)), candidate(2, 1, 301), candidate(3, 800, 600), candidate(4, 1, 1000, (1,))]
+    found = [
+        candidate(0, 10, 0),
+        candidate(1, 900, 300, (0,)),
+        candidate(2, 1, 301),
+        candidate(3, 800, 600),
+        candidate(4, 1, 1000, (1,)),
+    ]
     assert [cut.position for cut in choose_cuts(found, 2)] == [0, 1, 4]
     with pytest.raises(InvalidModel, match="make 2 stages, at most 1"):
         choose_cuts(found, 1)
@@ -176,7 +233,13 @@ def test_a_hundred_blocks() -> None:
 @st.composite
 def candidate_lists(draw: st.DrawFn) -> list[CutPoint]:
     """Ordered cuts with rising FLOPs, and the last exit at the end."""
-    steps = draw(st.lists(st.tuples(st.integers(1, 1000), st.integers(0, 1000), st.booleans()), min_size=2, max_size=40))
+    steps = draw(
+        st.lists(
+            st.tuples(st.integers(1, 1000), st.integers(0, 1000), st.booleans()),
+            min_size=2,
+            max_size=40,
+        )
+    )
     found, flops, exits = [], 0, 0
     for position, (num_bytes, step, leaves) in enumerate(steps):
         last = position == len(steps) - 1
@@ -203,7 +266,13 @@ def test_nothing_dominated_is_chosen(found: list[CutPoint]) -> None:
     chosen = choose_cuts(found, len(found))
     near = SAME_WORK_FRACTION * found[-1].flops
     for cut in chosen[1:]:
-        others = [each for each in chosen if each != cut and each.num_bytes < cut.num_bytes and abs(each.flops - cut.flops) <= near]
+        others = [
+            each
+            for each in chosen
+            if each != cut
+            and each.num_bytes < cut.num_bytes
+            and abs(each.flops - cut.flops) <= near
+        ]
         assert cut.exits or not others
 
 

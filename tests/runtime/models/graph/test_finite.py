@@ -20,7 +20,9 @@ def masked() -> onnx.ModelProto:
     mask = np.zeros(SHAPE, np.float32)
     mask[..., 3:] = -np.inf
     writer.weights.append(numpy_helper.from_array(mask, "mask"))
-    soft = writer.add("Softmax", writer.add("Add", writer.add("Relu", writer.conv("x")), "mask"), axis=3)
+    soft = writer.add(
+        "Softmax", writer.add("Add", writer.add("Relu", writer.conv("x")), "mask"), axis=3
+    )
     return writer.model([writer.head(writer.conv(soft))])
 
 

@@ -37,6 +37,13 @@ CASES = [
 
 
 @pytest.mark.parametrize(("op_type", "inputs", "output", "attributes", "expected"), CASES)
-def test_work_of_an_operator(op_type: str, inputs: list[str], output: str, attributes: dict[str, int], expected: int) -> None:
-    """Products count two operations per term, other operators one per element, and moving data none."""
-    assert count_node_flops(helper.make_node(op_type, inputs, [output], **attributes), SHAPES) == expected
+def test_work_of_an_operator(
+    op_type: str, inputs: list[str], output: str, attributes: dict[str, int], expected: int
+) -> None:
+    """Products count two operations per term, other operators one per element, and moving data
+    none.
+    """
+    assert (
+        count_node_flops(helper.make_node(op_type, inputs, [output], **attributes), SHAPES)
+        == expected
+    )

@@ -34,7 +34,9 @@ class MaskedSeries(nn.Module):
 
 
 class MaskedColumn(MaskedSeries):
-    """The same with a mask in the first column, 1 for values and 0 for padding, as older text networks have it."""
+    """The same with a mask in the first column, 1 for values and 0 for padding, as older text
+    networks have it.
+    """
 
     def mask(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, T, 8] -> 0 or the smallest float32, [N, 1, T]"""
@@ -53,7 +55,9 @@ class MaskedTokens(nn.Module):
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         """int64 [N, T] -> logits [N, 4]"""
-        logits: torch.Tensor = self.classify(self.encode(self.embed(ids), src_key_padding_mask=ids == 0).mean(1))
+        logits: torch.Tensor = self.classify(
+            self.encode(self.embed(ids), src_key_padding_mask=ids == 0).mean(1)
+        )
         return logits
 
 
@@ -63,9 +67,14 @@ NETWORKS = {"series": MaskedSeries, "column": MaskedColumn, "tokens": MaskedToke
 def _inputs(name: str) -> tuple[np.ndarray, np.ndarray]:
     """An input without padding, and the same one with padding."""
     rng = np.random.default_rng(0)
-    whole = rng.integers(1, 20, (1, 6)) if name == "tokens" else rng.normal(size=(1, 6, 8)).astype(np.float32)
+    whole = (
+        rng.integers(1, 20, (1, 6))
+        if name == "tokens"
+        else rng.normal(size=(1, 6, 8)).astype(np.float32)
+    )
     if name == "column":
         whole[..., 0] = 1
+
     padded = whole.copy()
     padded[:, 4:] = 0
     return whole, padded
@@ -74,7 +83,9 @@ def _inputs(name: str) -> tuple[np.ndarray, np.ndarray]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", NETWORKS)
 def test_masks_do_not_prevent_cuts(name: str) -> None:
-    """Each layer is a place for a cut, whose tensors are finite with and without padding, and give the prediction of the whole network."""
+    """Each layer is a place for a cut, whose tensors are finite with and without padding, and give
+    the prediction of the whole network.
+    """
     whole, padded = _inputs(name)
     torch.manual_seed(0)
     graph = stage(export_graph(NETWORKS[name](), torch.from_numpy(whole)), examples=[whole])

@@ -9,7 +9,14 @@ import pytest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from tests.runtime.models.graphs import CHANNELS, SHAPE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
+from tests.runtime.models.graphs import (
+    CHANNELS,
+    SHAPE,
+    GraphWriter,
+    assert_splits_transparently,
+    chain_of_blocks,
+    run,
+)
 from tests.runtime.models.stages import stage
 
 
@@ -25,6 +32,7 @@ def prefixed(*ops: str, at_skip: bool = False) -> onnx.ModelProto:
     source = "x"
     for op in ops:
         source = writer.add(op, source)
+
     at = writer.conv(source)
     outputs = []
     for number in range(3):
@@ -49,7 +57,9 @@ def test_other_widths_are_alike(reference: StagedGraph) -> None:
     slim = chain_of_blocks(3, (1,), seed=5, channels=4)
     wide = chain_of_blocks(3, (1,), seed=6, channels=8)
     check(slim, reference)
-    assert [spec.shape[1] for spec in stage_like(wide, reference).get_specs(1)] == [8] * len(reference.cuts[1])
+    assert [spec.shape[1] for spec in stage_like(wide, reference).get_specs(1)] == [8] * len(
+        reference.cuts[1]
+    )
 
 
 @pytest.mark.slow
@@ -60,7 +70,9 @@ def test_a_prefix_joins_the_first_stage(reference: StagedGraph, ops: tuple[str, 
 
 
 def test_a_narrow_layer_moves_the_cut(reference: StagedGraph) -> None:
-    """A further chain at a cut is cut where its tensor is smallest, and the exit there gets its result."""
+    """A further chain at a cut is cut where its tensor is smallest, and the exit there gets its
+    result.
+    """
     writer = GraphWriter(7)
     before = writer.block(writer.conv("x"))
     writer.channels = 1
@@ -81,7 +93,9 @@ def test_a_narrow_layer_moves_the_cut(reference: StagedGraph) -> None:
     ],
     ids=["a block less", "no early exit", "other wiring"],
 )
-def test_other_topologies_are_refused(reference: StagedGraph, model: onnx.ModelProto, message: str) -> None:
+def test_other_topologies_are_refused(
+    reference: StagedGraph, model: onnx.ModelProto, message: str
+) -> None:
     """The error for another topology says where the graphs differ."""
     with pytest.raises(InvalidModel, match=message):
         stage_like(model, reference)

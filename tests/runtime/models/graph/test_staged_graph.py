@@ -22,8 +22,12 @@ SHAPE = (1, 4, 6, 6)
 def conv(name: str, source: str, result: str) -> tuple[onnx.NodeProto, onnx.TensorProto]:
     """A 3x3 convolution of 4 channels with random weights that depend on its name."""
     rng = np.random.default_rng(sum(name.encode()))
-    weight = numpy_helper.from_array(rng.normal(size=(4, 4, 3, 3)).astype(np.float32) / 4, f"{name}.weight")
-    node = helper.make_node("Conv", [source, weight.name], [result], name=name, kernel_shape=[3, 3], pads=[1, 1, 1, 1])
+    weight = numpy_helper.from_array(
+        rng.normal(size=(4, 4, 3, 3)).astype(np.float32) / 4, f"{name}.weight"
+    )
+    node = helper.make_node(
+        "Conv", [source, weight.name], [result], name=name, kernel_shape=[3, 3], pads=[1, 1, 1, 1]
+    )
     return node, weight
 
 
@@ -58,7 +62,10 @@ CUTS = [["image"], ["a"], ["a", "b"], ["a", "c"], ["sum"]]
 def skip_graph(request: pytest.FixtureRequest) -> StagedGraph:
     """The staged skip network, in both variants."""
     graph = StagedGraph(skip_model(), CUTS, [["logits"]], [4])
-    calibration = [[image] for image in np.random.default_rng(0).integers(0, 256, (20, *SHAPE)).astype(np.uint8)]
+    calibration = [
+        [image]
+        for image in np.random.default_rng(0).integers(0, 256, (20, *SHAPE)).astype(np.uint8)
+    ]
     return graph if request.param == "fp32" else int8(graph, calibration)
 
 
@@ -84,7 +91,9 @@ def test_piece_holds_only_its_own_weights() -> None:
 
 def test_cut_that_does_not_separate_is_refused() -> None:
     """A cut that leaves out the skip connection is refused."""
-    graph = StagedGraph(skip_model(), [["image"], ["a"], ["b"], ["a", "c"], ["sum"]], [["logits"]], [4])
+    graph = StagedGraph(
+        skip_model(), [["image"], ["a"], ["b"], ["a", "c"], ["sum"]], [["logits"]], [4]
+    )
     with pytest.raises(InvalidModel, match=r"cut \['b'\] does not separate"):
         graph.extract(2, 4, 0)
 
@@ -99,9 +108,21 @@ def test_open_shapes_are_refused() -> None:
 
 def test_a_branch_reads_tensors_from_outside() -> None:
     """Its own tensors do not count."""
-    nodes = [helper.make_node("Add", ["a", "b"], ["inner"]), helper.make_node("Relu", ["inner"], ["result"])]
-    body = helper.make_graph(nodes, "body", [], [helper.make_tensor_value_info(name, TensorProto.FLOAT, SHAPE) for name in ("result", "c")])
-    assert set(list_reads(helper.make_node("If", ["flag"], ["one", "other"], then_branch=body, else_branch=body))) == {
+    nodes = [
+        helper.make_node("Add", ["a", "b"], ["inner"]),
+        helper.make_node("Relu", ["inner"], ["result"]),
+    ]
+    body = helper.make_graph(
+        nodes,
+        "body",
+        [],
+        [helper.make_tensor_value_info(name, TensorProto.FLOAT, SHAPE) for name in ("result", "c")],
+    )
+    assert set(
+        list_reads(
+            helper.make_node("If", ["flag"], ["one", "other"], then_branch=body, else_branch=body)
+        )
+    ) == {
         "flag",
         "a",
         "b",
@@ -110,7 +131,9 @@ def test_a_branch_reads_tensors_from_outside() -> None:
 
 
 def test_segments_of_a_graph() -> None:
-    """S stages have S(S+1)/2 segments without a head, and each exit has as many with one as its end plus 1."""
+    """S stages have S(S+1)/2 segments without a head, and each exit has as many with one as its end
+    plus 1.
+    """
     segments = StagedGraph(skip_model(), CUTS, [["logits"]], [4]).list_segments()
     assert len(segments) == 10 + 5
     assert len(set(segments)) == len(segments)

@@ -13,7 +13,11 @@ from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
-from drlctl.runtime.models.graph.weights import MIN_DETACHED_BYTES, detach_weights, list_detached_names
+from drlctl.runtime.models.graph.weights import (
+    MIN_DETACHED_BYTES,
+    detach_weights,
+    list_detached_names,
+)
 from drlctl.runtime.models.quantise.graph_variants import int8
 from tests.runtime.models.graphs import SHAPE, assert_splits_transparently, chain_of_blocks, run
 from tests.runtime.models.stages import stage
@@ -28,7 +32,9 @@ def quantised() -> StagedGraph:
     model = chain_of_blocks(2, (1,), channels=CHANNELS)
     cast = helper.make_node("Cast", ["image"], ["x"], name="cast", to=onnx.TensorProto.FLOAT)
     model.graph.node.insert(0, cast)
-    model.graph.input[0].CopyFrom(helper.make_tensor_value_info("image", onnx.TensorProto.UINT8, SHAPE))
+    model.graph.input[0].CopyFrom(
+        helper.make_tensor_value_info("image", onnx.TensorProto.UINT8, SHAPE)
+    )
     graph = stage(onnx.shape_inference.infer_shapes(model, strict_mode=True))
     examples = draw_examples([TensorSpec(shape=SHAPE, dtype="uint8")], 16, np.random.default_rng(0))
     return int8(graph, [examples.inputs(index) for index in range(16)])
@@ -37,7 +43,11 @@ def quantised() -> StagedGraph:
 @pytest.fixture(scope="module", params=["fp32", "int8"])
 def graph(request: pytest.FixtureRequest) -> StagedGraph:
     """A staged residual network with an early exit, in both variants."""
-    return stage(chain_of_blocks(2, (1,), channels=CHANNELS)) if request.param == "fp32" else quantised()
+    return (
+        stage(chain_of_blocks(2, (1,), channels=CHANNELS))
+        if request.param == "fp32"
+        else quantised()
+    )
 
 
 @pytest.mark.slow
@@ -47,10 +57,17 @@ def test_detached_segments_give_the_same_bits(graph: StagedGraph) -> None:
     for segment in graph.list_segments():
         part = thin.extract(*segment)
         session = open_trial_session(part, arrays)
-        specs = [TensorSpec(shape=tuple(value.shape), dtype=np_dtype(value.type)) for value in session.get_inputs()]
+        specs = [
+            TensorSpec(shape=tuple(value.shape), dtype=np_dtype(value.type))
+            for value in session.get_inputs()
+        ]
         tensors = [draw_examples([spec], 1, np.random.default_rng(3)).images[0] for spec in specs]
-        feeds = {value.name: tensor for value, tensor in zip(session.get_inputs(), tensors, strict=True)}
-        for got, expected in zip(session.run(None, feeds), run(graph.extract(*segment), tensors), strict=True):
+        feeds = {
+            value.name: tensor for value, tensor in zip(session.get_inputs(), tensors, strict=True)
+        }
+        for got, expected in zip(
+            session.run(None, feeds), run(graph.extract(*segment), tensors), strict=True
+        ):
             np.testing.assert_array_equal(got, expected, err_msg=str(segment))
 
 
@@ -59,7 +76,9 @@ def test_detached_segments_are_small(graph: StagedGraph) -> None:
     thin, arrays = detach_weights(graph)
     assert all(array.nbytes >= MIN_DETACHED_BYTES for array in arrays.values())
     assert len(arrays) >= 4
-    whole, small = (len(each.extract(0, graph.num_stages, None).SerializeToString()) for each in (graph, thin))
+    whole, small = (
+        len(each.extract(0, graph.num_stages, None).SerializeToString()) for each in (graph, thin)
+    )
     inside = list_detached_names(thin.extract(0, graph.num_stages, None))
     assert whole - small > 0.95 * sum(arrays[name].nbytes for name in inside)
 
@@ -68,9 +87,15 @@ def test_detached_segments_are_small(graph: StagedGraph) -> None:
 def test_quantised_stages_split_transparently() -> None:
     """In int8, the parts of each cut compute exactly the same as the whole."""
     graph = quantised()
-    image = draw_examples([TensorSpec(shape=SHAPE, dtype="uint8")], 1, np.random.default_rng(4)).images[0]
-    wholes = [run(graph.extract(0, end, exit), [image])[0] for exit, end in enumerate(graph.exit_ends)]
-    assert "uint8" in {spec.dtype for cut in range(1, graph.num_stages) for spec in graph.get_specs(cut)}
+    image = draw_examples(
+        [TensorSpec(shape=SHAPE, dtype="uint8")], 1, np.random.default_rng(4)
+    ).images[0]
+    wholes = [
+        run(graph.extract(0, end, exit), [image])[0] for exit, end in enumerate(graph.exit_ends)
+    ]
+    assert "uint8" in {
+        spec.dtype for cut in range(1, graph.num_stages) for spec in graph.get_specs(cut)
+    }
     assert_splits_transparently(graph, [image], wholes, rtol=0)
 
 

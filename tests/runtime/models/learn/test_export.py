@@ -33,7 +33,9 @@ class Words(nn.Module):
 
 
 class TwoInputs(nn.Module):
-    """A network with two inputs and a nested answer with a number and equal shapes from several depths."""
+    """A network with two inputs and a nested answer with a number and equal shapes from several
+    depths.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,12 +44,19 @@ class TwoInputs(nn.Module):
     def forward(self, x: torch.Tensor, *, mask: torch.Tensor) -> dict[str, object]:
         first = torch.relu(self.embed(x) * mask)
         second = torch.relu(self.hide(first))
-        return {"logits": self.classify(second), "hidden": (first, second), "loss": None, "count": 3}
+        return {
+            "logits": self.classify(second),
+            "hidden": (first, second),
+            "loss": None,
+            "count": 3,
+        }
 
 
 @pytest.mark.slow
 def test_several_inputs_and_a_dictionary_have_names() -> None:
-    """Keyword inputs and the entries of a dictionary are tensors with their names, and all of them are one prediction at every cut."""
+    """Keyword inputs and the entries of a dictionary are tensors with their names, and all of them
+    are one prediction at every cut.
+    """
     torch.manual_seed(0)
     network = TwoInputs()
     inputs = [IMAGE, torch.tensor([[1.0, 0.0, 1.0]])]
@@ -58,8 +67,12 @@ def test_several_inputs_and_a_dictionary_have_names() -> None:
     assert graph.exit_outputs == (("logits", "hidden.0", "hidden.1"),)
     prediction = network(IMAGE, mask=inputs[1])
     for cut in range(1, graph.num_stages + 1):
-        found = run(graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), arrays))
-        for tensor, expected in zip(found, (prediction["logits"], *prediction["hidden"]), strict=True):
+        found = run(
+            graph.extract(cut, graph.num_stages, 0), run(graph.extract(0, cut, None), arrays)
+        )
+        for tensor, expected in zip(
+            found, (prediction["logits"], *prediction["hidden"]), strict=True
+        ):
             np.testing.assert_allclose(tensor, expected.detach().numpy(), rtol=1e-5, atol=1e-6)
 
 
@@ -69,7 +82,9 @@ def test_several_inputs_and_a_dictionary_have_names() -> None:
         (nn.Linear(5, 2), r"Linear fails on an input of float32\[1, 4\]: RuntimeError"),
         (Words(), "Words must return tensors, got str without any"),
         pytest.param(
-            Branching(), "Branching cannot be exported to ONNX: .*no branches or loops that depend on values", marks=pytest.mark.slow
+            Branching(),
+            "Branching cannot be exported to ONNX: .*no branches or loops that depend on values",
+            marks=pytest.mark.slow,
         ),
     ],
     ids=["wrong shape", "wrong output", "control flow"],
@@ -86,17 +101,23 @@ def test_what_cannot_be_exported_is_refused(network: nn.Module, message: str) ->
         ("linear", "must have the form package.module:factory, got 'linear'"),
         ("torch.nn:", "must have the form package.module:factory"),
         ("no_such_module:make", "cannot import 'no_such_module': ModuleNotFoundError"),
-        ("some_networks:absent", "'absent' in module 'some_networks' must be a function or class, but it does not exist"),
+        (
+            "some_networks:absent",
+            "'absent' in module 'some_networks' must be a function or class, but it does not exist",
+        ),
         ("some_networks:number", "but it is of type int"),
         ("some_networks:fails", "some_networks:fails raised RuntimeError: out of luck"),
         ("some_networks:words", r"must return a torch.nn.Module, got str"),
         ("broken_networks:make", "cannot import 'broken_networks': SyntaxError"),
     ],
 )
-def test_factories_that_do_not_work_are_refused(target: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_factories_that_do_not_work_are_refused(
+    target: str, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each failure of a factory has its own error message."""
     (tmp_path / "some_networks.py").write_text(
-        "number = 3\ndef fails():\n    raise RuntimeError('out of luck')\ndef words():\n    return 'words'\n"
+        "number = 3\ndef fails():\n    raise RuntimeError('out of luck')\ndef words():\n    return"
+        " 'words'\n"
     )
     (tmp_path / "broken_networks.py").write_text("def make(:\n")
     monkeypatch.syspath_prepend(str(tmp_path))

@@ -47,7 +47,9 @@ def test_kept_weights_meet_the_network_that_they_were_trained_in(tmp_path: Path)
     predictions = []
     for _ in range(2):
         torch.rand(7)
-        network = make_forms(spec, 3, train, tmp_path / "kept.safetensors", lambda *progress: None)[DENSE]
+        network = make_forms(spec, 3, train, tmp_path / "kept.safetensors", lambda *progress: None)[
+            DENSE
+        ]
         with torch.no_grad():
             predictions.append(np.asarray(network(image)[0]))
     np.testing.assert_array_equal(predictions[0], predictions[1])

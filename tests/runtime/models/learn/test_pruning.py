@@ -28,12 +28,17 @@ def test_work_is_cut_to_the_share_asked_for(has_norms: bool, share: float) -> No
     for name, module in list(before.named_modules()):
         if isinstance(module, nn.BatchNorm2d) and not has_norms:
             before.set_submodule(name, nn.Identity())
+
     smaller = prune(before, image(), flops_share=share, round_to=1)
     ratio = count_flops(smaller, image()) / count_flops(before, image())
     assert share - 0.15 < ratio <= share
     assert count_parameters(smaller) < count_parameters(before)
-    assert [branch.shape for branch in smaller(image())] == [branch.shape for branch in before(image())]
-    assert {name for name, _ in smaller.named_buffers()} == {name for name, _ in before.named_buffers()}
+    assert [branch.shape for branch in smaller(image())] == [
+        branch.shape for branch in before(image())
+    ]
+    assert {name for name, _ in smaller.named_buffers()} == {
+        name for name, _ in before.named_buffers()
+    }
 
 
 def test_the_network_itself_is_left_alone() -> None:
@@ -51,19 +56,44 @@ def test_both_ends_of_a_skip_and_depthwise_filters_lose_together() -> None:
         inner, outer = (smaller.get_submodule(f"{block}.{name}") for name in ("inner", "outer"))
         assert isinstance(inner, nn.Conv2d)
         assert isinstance(outer, nn.Conv2d)
-        assert inner.groups == inner.in_channels == inner.out_channels == outer.in_channels == outer.out_channels
+        assert (
+            inner.groups
+            == inner.in_channels
+            == inner.out_channels
+            == outer.in_channels
+            == outer.out_channels
+        )
 
 
 def test_dead_channels_go_first_and_nothing_changes() -> None:
     """Channels with scale and offset 0 are removed first, which does not change the output."""
-    layers = nn.Sequential(nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.BatchNorm2d(16), nn.ReLU())
-    chain = random_norms(nn.Sequential(*layers, nn.Conv2d(16, 16, 3), nn.ReLU(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(16, 3)))
+    layers = nn.Sequential(
+        nn.Conv2d(1, 8, 3),
+        nn.BatchNorm2d(8),
+        nn.ReLU(),
+        nn.Conv2d(8, 16, 3),
+        nn.BatchNorm2d(16),
+        nn.ReLU(),
+    )
+    chain = random_norms(
+        nn.Sequential(
+            *layers,
+            nn.Conv2d(16, 16, 3),
+            nn.ReLU(),
+            nn.AdaptiveAvgPool2d(1),
+            nn.Flatten(),
+            nn.Linear(16, 3),
+        )
+    )
     with torch.no_grad():
         for norm, dead in ((chain[1], [1, 4, 6, 7]), (chain[4], list(range(8)))):
             norm.weight[dead], norm.bias[dead] = 0.0, 0.0
             norm.weight.abs_()
+
     extended = add_exits(chain, torch.zeros(1, 1, 12, 12), count=1)
-    smaller = remove_channels(extended, torch.zeros(1, 1, 12, 12), ratio=0.5, importance="batch_norm")
+    smaller = remove_channels(
+        extended, torch.zeros(1, 1, 12, 12), ratio=0.5, importance="batch_norm"
+    )
     kept = [module.out_channels for module in smaller.modules() if isinstance(module, nn.Conv2d)]
     assert kept == [4, 8, 16]
     images = torch.rand(5, 1, 12, 12)
@@ -74,7 +104,11 @@ def test_widths_are_rounded_to_blocks() -> None:
     """Numbers of channels stay multiples of 8."""
     smaller = remove_channels(network(), image(), ratio=0.4, importance="l1", round_to=8)
     assert count_parameters(smaller) < count_parameters(network())
-    assert all(module.out_channels % 8 == 0 for module in smaller.modules() if isinstance(module, nn.Conv2d))
+    assert all(
+        module.out_channels % 8 == 0
+        for module in smaller.modules()
+        if isinstance(module, nn.Conv2d)
+    )
 
 
 @pytest.mark.slow

@@ -19,7 +19,11 @@ class Dropping(nn.Module):
     def __init__(self, passed_by: str) -> None:
         super().__init__()
         self.passed_by = passed_by
-        self.first, self.second, self.last = nn.Conv2d(3, 4, 3), nn.Conv2d(4, 16, 3), nn.Linear(16, 3)
+        self.first, self.second, self.last = (
+            nn.Conv2d(3, 4, 3),
+            nn.Conv2d(4, 16, 3),
+            nn.Linear(16, 3),
+        )
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, H, W] -> logits [N, 3]"""

@@ -16,7 +16,13 @@ from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, exit_accuracies, image, stripes, train_seeded
+from tests.runtime.models.small_networks import (
+    Residual,
+    exit_accuracies,
+    image,
+    stripes,
+    train_seeded,
+)
 
 SPEC = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=1)
 TRAIN, TEST = stripes(300, 1), stripes(90, 2)
@@ -30,7 +36,10 @@ def untrained(seed: int = 0) -> nn.Module:
 
 def same(a: nn.Module, b: nn.Module) -> bool:
     """Whether all weights are exactly equal."""
-    return all(torch.equal(x, y) for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True))
+    return all(
+        torch.equal(x, y)
+        for x, y in zip(a.state_dict().values(), b.state_dict().values(), strict=True)
+    )
 
 
 @pytest.mark.slow
@@ -54,6 +63,7 @@ def test_seed_decides_and_the_callers_state_is_kept() -> None:
     torch.manual_seed(5)
     for network, seed in zip(networks, (1, 1, 2), strict=True):
         train_seeded(network, TRAIN, FitSpec(epochs=1, seed=seed, flip=True))
+
     assert torch.equal(torch.rand(3), expected)
     assert torch.get_num_threads() == threads
     assert same(networks[0], networks[1])
@@ -66,7 +76,9 @@ def test_exit_without_weight_is_not_trained() -> None:
     network = untrained()
     train_seeded(network, TRAIN, FitSpec(epochs=1), exit_weights=[0.0, 1.0])
     head = network.get_submodule("exit_head_0")
-    assert all(not parameter.grad.any() for parameter in head.parameters() if parameter.grad is not None)
+    assert all(
+        not parameter.grad.any() for parameter in head.parameters() if parameter.grad is not None
+    )
 
 
 def test_loss_with_a_teacher_by_hand() -> None:
@@ -74,7 +86,10 @@ def test_loss_with_a_teacher_by_hand() -> None:
     student, taught = torch.tensor([[2.0, 0.0]]), torch.tensor([[0.0, 4.0]])
     teacher = _AsList(nn.Identity())
     (loss,) = fitting._compute_losses([student], taught, torch.tensor([0]), teacher, 0.0)
-    p, q = np.array([1, np.exp(1)]) / (1 + np.exp(1)), np.array([np.exp(0.5), 1]) / (1 + np.exp(0.5))
+    p, q = (
+        np.array([1, np.exp(1)]) / (1 + np.exp(1)),
+        np.array([np.exp(0.5), 1]) / (1 + np.exp(0.5)),
+    )
     expected = 0.3 * np.log(1 + np.exp(-2)) + 0.7 * 16 * (p * np.log(p / q)).sum()
     assert loss.item() == pytest.approx(expected, rel=1e-5)
 
@@ -97,7 +112,9 @@ def test_student_imitates_at_every_exit(monkeypatch: pytest.MonkeyPatch) -> None
     teacher = untrained()
     train_seeded(teacher, TRAIN, SPEC)
     before = copy.deepcopy(teacher)
-    shuffled = Examples(images=TRAIN.images, labels=np.random.default_rng(0).permutation(TRAIN.labels))
+    shuffled = Examples(
+        images=TRAIN.images, labels=np.random.default_rng(0).permutation(TRAIN.labels)
+    )
     student = untrained(seed=1)
     monkeypatch.setattr(fitting, "TEACHER_SHARE", 1.0)
     train_seeded(student, shuffled, SPEC, teacher=teacher)

@@ -32,7 +32,11 @@ def splits() -> dict[str, Examples]:
 @pytest.mark.slow
 def test_splits_are_sized_stratified_and_disjoint(splits: dict[str, Examples]) -> None:
     """The splits have 1100, 337 and 360 different images with the same shares of classes."""
-    assert {name: len(part.labels) for name, part in splits.items()} == {"train": 1100, "validation": 337, "test": 360}
+    assert {name: len(part.labels) for name, part in splits.items()} == {
+        "train": 1100,
+        "validation": 337,
+        "test": 360,
+    }
     shares = [np.bincount(part.labels, minlength=10) / len(part.labels) for part in splits.values()]
     np.testing.assert_allclose(shares[1], shares[0], atol=0.005)
     np.testing.assert_allclose(shares[2], shares[0], atol=0.005)
@@ -67,7 +71,9 @@ def test_enlarging_keeps_flat_areas() -> None:
 def test_every_exit_learns(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
     """After a few epochs, every exit is better than chance."""
     told: list[float] = []
-    spec = msgspec.structs.replace(tiny_spec, fit=FitSpec(epochs=5, learning_rate=0.02, max_shift_pixels=0))
+    spec = msgspec.structs.replace(
+        tiny_spec, fit=FitSpec(epochs=5, learning_rate=0.02, max_shift_pixels=0)
+    )
     network = fit(spec, splits["train"], told.append)
     with torch.no_grad():
         logits = network(torch.from_numpy(splits["test"].images[:, 0]))
@@ -81,8 +87,19 @@ def test_shapes_of_the_digits_network() -> None:
     network = digits_cnn().eval()
     shapes: list[tuple[int, ...]] = []
     for stage in network.get_submodule("network.stages").children():
-        stage.register_forward_hook(lambda module, inputs, output: shapes.append(tuple(output.shape[1:])))
+        stage.register_forward_hook(
+            lambda module, inputs, output: shapes.append(tuple(output.shape[1:]))
+        )
+
     with torch.no_grad():
         logits = network(torch.zeros((1, 1, 64, 64), dtype=torch.uint8))
-    assert shapes == [(16, 32, 32), (32, 16, 16), (48, 8, 8), (64, 8, 8), (96, 4, 4), (96, 4, 4), (128, 2, 2)]
+    assert shapes == [
+        (16, 32, 32),
+        (32, 16, 16),
+        (48, 8, 8),
+        (64, 8, 8),
+        (96, 4, 4),
+        (96, 4, 4),
+        (128, 2, 2),
+    ]
     assert [tuple(branch.shape) for branch in logits] == [(1, 10)] * 3

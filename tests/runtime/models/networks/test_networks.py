@@ -51,7 +51,8 @@ def export(make: Callable[[], nn.Module], shape: tuple[int, ...]) -> Exported:
     with torch.random.fork_rng(devices=[]), torch.no_grad():
         torch.manual_seed(0)
         network = make().train()
-        network(torch.randn(8, *shape[1:]))  # with random statistics, so that folding them has an effect
+        # With random statistics, so that folding them has an effect.
+        network(torch.randn(8, *shape[1:]))
         example = torch.randn(shape)
         results = network.eval()(example)
     expected = [result.numpy() for result in (results if isinstance(results, list) else [results])]
@@ -65,7 +66,12 @@ def exports() -> Callable[[str], Exported]:
     return cache(lambda name: export(*SMALL[name]))
 
 
-@pytest.fixture(params=[name if name == "resnet" else pytest.param(name, marks=pytest.mark.long) for name in sorted(SMALL)])
+@pytest.fixture(
+    params=[
+        name if name == "resnet" else pytest.param(name, marks=pytest.mark.long)
+        for name in sorted(SMALL)
+    ]
+)
 def exported(request: pytest.FixtureRequest, exports: Callable[[str], Exported]) -> Exported:
     """Each network in turn."""
     return exports(request.param)
@@ -114,13 +120,22 @@ def test_exits_are_at_rising_depth(small_resnet: Exported) -> None:
 
 def test_cuts_behind_named_submodules(small_resnet: Exported) -> None:
     """Cuts can be given by submodule, and the error for an unknown one lists them."""
-    chosen = find_cuts_after(small_resnet.model.graph, small_resnet.cuts, ["stem", "groups.0", "groups.1", "groups.2"])
-    assert [cut.specs[0].shape for cut in chosen] == [(1, 3, 16, 16), (1, 8, 16, 16), (1, 8, 16, 16), (1, 16, 8, 8), (1, 32, 4, 4)]
+    chosen = find_cuts_after(
+        small_resnet.model.graph, small_resnet.cuts, ["stem", "groups.0", "groups.1", "groups.2"]
+    )
+    assert [cut.specs[0].shape for cut in chosen] == [
+        (1, 3, 16, 16),
+        (1, 8, 16, 16),
+        (1, 8, 16, 16),
+        (1, 16, 8, 8),
+        (1, 32, 4, 4),
+    ]
     graph = stage(small_resnet.model, after=["groups.0", "groups.1", "groups.2"])
     assert graph.exit_ends == (1, 2, 3)
     assert_splits_transparently(graph, [small_resnet.example.numpy()], small_resnet.expected)
     with pytest.raises(InvalidModel, match=r"'group.1'; use some of .*groups\.1"):
         stage(small_resnet.model, after=["group.1"])
+
     with pytest.raises(InvalidModel, match="after the previous cut"):
         stage(small_resnet.model, after=["groups.1", "groups.0"])
     with pytest.raises(InvalidModel, match=r"none is at exits \[0\]"):
@@ -135,7 +150,9 @@ class Shrunk(nn.Module):
         self.network = network
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
-        smaller = nn.functional.interpolate(image, scale_factor=0.5, mode="bilinear", align_corners=False)
+        smaller = nn.functional.interpolate(
+            image, scale_factor=0.5, mode="bilinear", align_corners=False
+        )
         return self.network(smaller)
 
 
@@ -143,7 +160,10 @@ class Shrunk(nn.Module):
 def test_narrower_variant_is_staged_alike(small_resnet: Exported) -> None:
     """A narrower network with a resize gets the reference's cuts and exits."""
     reference = stage(small_resnet.model)
-    for make in (lambda: resnet(channels=3, blocks=1, width=0.25), lambda: Shrunk(resnet(channels=3, blocks=1, width=0.5))):
+    for make in (
+        lambda: resnet(channels=3, blocks=1, width=0.25),
+        lambda: Shrunk(resnet(channels=3, blocks=1, width=0.5)),
+    ):
         other = export(make, (1, 3, 16, 16))
         graph = stage_like(other.model, reference)
         assert graph.exit_ends == reference.exit_ends
@@ -153,7 +173,13 @@ def test_narrower_variant_is_staged_alike(small_resnet: Exported) -> None:
 
 def test_scaled_widths() -> None:
     """Scaled widths are multiples of 8, and at most a tenth below the exact value."""
-    assert [scale_channels(32, width) for width in (1.0, 0.5, 0.25, 0.1, 0.75)] == [32, 16, 8, 8, 24]
+    assert [scale_channels(32, width) for width in (1.0, 0.5, 0.25, 0.1, 0.75)] == [
+        32,
+        16,
+        8,
+        8,
+        24,
+    ]
     assert scale_channels(20, 1.0) == 24
 
 
@@ -165,15 +191,22 @@ def test_generator_refuses_sizes_it_cannot_reach() -> None:
 
 def test_whole_graph_is_the_network(exported: Exported) -> None:
     """The exported graph gives torch's output for all exits."""
-    for got, expected in zip(run(exported.model, [exported.example.numpy()]), exported.expected, strict=True):
+    for got, expected in zip(
+        run(exported.model, [exported.example.numpy()]), exported.expected, strict=True
+    ):
         np.testing.assert_allclose(got, expected, rtol=0, atol=1e-5 * np.abs(expected).max())
 
 
-def test_requests_can_be_computed_together(exported: Exported, request: pytest.FixtureRequest) -> None:
+def test_requests_can_be_computed_together(
+    exported: Exported, request: pytest.FixtureRequest
+) -> None:
     """The batch axis of every network except the LSTM can be made dynamic."""
     _, reason = enable_batches(
         exported.model,
         [make_tensor_spec(exported.example.numpy())],
-        {value.name: len(value.type.tensor_type.shape.dim) for value in exported.model.graph.value_info},
+        {
+            value.name: len(value.type.tensor_type.shape.dim)
+            for value in exported.model.graph.value_info
+        },
     )
     assert bool(reason) == ("lstm" in request.node.name)

@@ -40,10 +40,21 @@ def load(checkpoint: object, target: nn.Module, folder: Path) -> None:
     ],
 )
 def test_names_of_wrappers_are_removed(own: str, saved: str, tmp_path: Path) -> None:
-    """DataParallel, torch.compile and Lightning add to the names.  A layer may have the same name as they add."""
+    """DataParallel, torch.compile and Lightning add to the names.
+
+    A layer may have the same name as they add.
+    """
     source = network(own)
     target = network(own)
-    load({"state_dict": {saved + name.removeprefix(own): value for name, value in source.state_dict().items()}}, target, tmp_path)
+    load(
+        {
+            "state_dict": {
+                saved + name.removeprefix(own): value for name, value in source.state_dict().items()
+            }
+        },
+        target,
+        tmp_path,
+    )
     assert torch.equal(target(torch.ones(3)), source(torch.ones(3)))
 
 
@@ -53,8 +64,13 @@ def test_no_tensor_is_dropped(other: str, tmp_path: Path) -> None:
         load(network().state_dict() | {other: torch.ones(3)}, network(), tmp_path)
 
 
-@pytest.mark.parametrize(("plain", "averaged"), [("model", "ema"), ("model", "model_ema"), ("state_dict", "state_dict_ema")])
-def test_the_user_chooses_between_two_sets_of_weights(plain: str, averaged: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("plain", "averaged"),
+    [("model", "ema"), ("model", "model_ema"), ("state_dict", "state_dict_ema")],
+)
+def test_the_user_chooses_between_two_sets_of_weights(
+    plain: str, averaged: str, tmp_path: Path
+) -> None:
     state = network().state_dict()
     load({plain: state, averaged: None}, network(), tmp_path)
     with pytest.raises(InvalidModel, match=f"got '{plain}' and '{averaged}'"):

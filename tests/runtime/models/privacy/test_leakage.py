@@ -10,7 +10,11 @@ from hypothesis.extra.numpy import arrays
 
 from drlctl.runtime.models.privacy.similarity import distance_correlation
 
-samples = arrays(np.float64, st.tuples(st.integers(3, 12), st.integers(1, 4)), elements=st.floats(-100, 100, width=32))
+samples = arrays(
+    np.float64,
+    st.tuples(st.integers(3, 12), st.integers(1, 4)),
+    elements=st.floats(-100, 100, width=32),
+)
 
 
 def by_hand(x: np.ndarray, y: np.ndarray) -> float:
@@ -22,8 +26,12 @@ def by_hand(x: np.ndarray, y: np.ndarray) -> float:
         rows = [sum(row) / n for row in a]
         mean = sum(rows) / n
         centred.append([[a[j][k] - rows[j] - rows[k] + mean for k in range(n)] for j in range(n)])
+
     first, second = centred
-    products = [sum(u[j][k] * v[j][k] for j in range(n) for k in range(n)) for u, v in ((first, second), (first, first), (second, second))]
+    products = [
+        sum(u[j][k] * v[j][k] for j in range(n) for k in range(n))
+        for u, v in ((first, second), (first, first), (second, second))
+    ]
     return float(np.sqrt(products[0] / np.sqrt(products[1] * products[2])))
 
 
@@ -41,8 +49,15 @@ def test_equals_the_definition() -> None:
     assert distance_correlation(x, y) == pytest.approx(by_hand(x, y), abs=1e-9)
 
 
-@given(samples, st.floats(-50, 50), st.sampled_from([-3.0, -1.0, 0.25, 10.0]), st.integers(0, 2**32 - 1))
-def test_moving_turning_and_scaling_leak_everything(x: np.ndarray, shift: float, scale: float, seed: int) -> None:
+@given(
+    samples,
+    st.floats(-50, 50),
+    st.sampled_from([-3.0, -1.0, 0.25, 10.0]),
+    st.integers(0, 2**32 - 1),
+)
+def test_moving_turning_and_scaling_leak_everything(
+    x: np.ndarray, shift: float, scale: float, seed: int
+) -> None:
     """Shifts, rotations and scaling have a distance correlation of 1."""
     if x.std(axis=0).max() < 1e-3:
         return

@@ -26,7 +26,13 @@ def images() -> tuple[np.ndarray, np.ndarray]:
     return own[:512], unseen[:100]
 
 
-def attack(own: np.ndarray, unseen: np.ndarray, crossing: list[np.ndarray], victims: list[np.ndarray], spec: AttackSpec = EAGER) -> float:
+def attack(
+    own: np.ndarray,
+    unseen: np.ndarray,
+    crossing: list[np.ndarray],
+    victims: list[np.ndarray],
+    spec: AttackSpec = EAGER,
+) -> float:
     """Error (NMSE) on the attacked images."""
     guesses = Attacker(crossing, own / 255, spec).guess(victims)
     assert guesses.shape == unseen.shape
@@ -51,20 +57,27 @@ def test_any_shapes_of_tensors_are_taken(images: tuple[np.ndarray, np.ndarray]) 
     """Activations can have several tensors of any shape and dtype."""
     own, unseen = (part[..., :13, :15] for part in images)
     flat = [part.reshape(len(part), -1).astype(np.float32) for part in (own, unseen)]
-    assert attack(own, unseen, [flat[0], own[:, :, ::2, ::2]], [flat[1], unseen[:, :, ::2, ::2]]) < 0.5
+    assert (
+        attack(own, unseen, [flat[0], own[:, :, ::2, ::2]], [flat[1], unseen[:, :, ::2, ::2]]) < 0.5
+    )
 
 
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_guesses(images: tuple[np.ndarray, np.ndarray]) -> None:
     """The same seed gives the same reconstructions."""
     own, unseen = (part[:64] for part in images)
-    one, same = (Attacker([own], own / 255, AttackSpec(epochs=1, width=4, seed=3)).guess([unseen]) for _ in range(2))
+    one, same = (
+        Attacker([own], own / 255, AttackSpec(epochs=1, width=4, seed=3)).guess([unseen])
+        for _ in range(2)
+    )
     np.testing.assert_array_equal(one, same)
 
 
 @pytest.mark.slow
 def test_a_linear_code_is_inverted_linearly(images: tuple[np.ndarray, np.ndarray]) -> None:
-    """A linear mixture of pixels is inverted by ridge regression, also if one of its values is constant."""
+    """A linear mixture of pixels is inverted by ridge regression, also if one of its values is
+    constant.
+    """
     own, unseen = images
     mixing = np.random.default_rng(0).normal(size=(256, 256))
     mixing[:, 0] = 0
@@ -78,7 +91,10 @@ def test_a_convolution_is_inverted_locally(images: tuple[np.ndarray, np.ndarray]
     """Feature maps that mix the pixels of each 2x2 block are inverted from few images."""
     own, unseen = (part[:60] for part in images)
     mixing = np.random.default_rng(0).normal(size=(4, 4))
-    blocks = (part.reshape(-1, 8, 2, 8, 2).transpose(0, 2, 4, 1, 3).reshape(-1, 4, 8, 8) for part in (own / 255, unseen / 255))
+    blocks = (
+        part.reshape(-1, 8, 2, 8, 2).transpose(0, 2, 4, 1, 3).reshape(-1, 4, 8, 8)
+        for part in (own / 255, unseen / 255)
+    )
     mixed = [np.einsum("ij,njhw->nihw", mixing, part).astype(np.float32) for part in blocks]
     attacker = Attacker(mixed[:1], own / 255, AttackSpec(epochs=1, width=4))
     assert attacker.method == "local"

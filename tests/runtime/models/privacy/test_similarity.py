@@ -19,17 +19,26 @@ def ssim_by_hand(x: np.ndarray, y: np.ndarray) -> float:
     """Equation 13 of the paper at every position of one image [H, W], with loops."""
     half = WINDOW // 2
     offsets = range(-half, half + 1)
-    weights = np.array([[np.exp(-(i * i + j * j) / (2 * SIGMA**2)) for j in offsets] for i in offsets])
+    weights = np.array(
+        [[np.exp(-(i * i + j * j) / (2 * SIGMA**2)) for j in offsets] for i in offsets]
+    )
     weights /= weights.sum()
     values = []
     for row in range(half, x.shape[0] - half):
         for column in range(half, x.shape[1] - half):
-            a, b = (image[row - half : row + half + 1, column - half : column + half + 1] for image in (x, y))
+            a, b = (
+                image[row - half : row + half + 1, column - half : column + half + 1]
+                for image in (x, y)
+            )
             mean_a, mean_b = (weights * a).sum(), (weights * b).sum()
             var_a, var_b = (weights * (a - mean_a) ** 2).sum(), (weights * (b - mean_b) ** 2).sum()
             covariance = (weights * (a - mean_a) * (b - mean_b)).sum()
             c1, c2 = 0.01**2, 0.03**2
-            values.append((2 * mean_a * mean_b + c1) * (2 * covariance + c2) / ((mean_a**2 + mean_b**2 + c1) * (var_a + var_b + c2)))
+            values.append(
+                (2 * mean_a * mean_b + c1)
+                * (2 * covariance + c2)
+                / ((mean_a**2 + mean_b**2 + c1) * (var_a + var_b + c2))
+            )
     return float(np.mean(values))
 
 
@@ -65,7 +74,9 @@ def test_nmse_has_the_mean_image_at_0_db() -> None:
 
 def test_nmse_by_hand() -> None:
     """NMSE is the sum of squared errors divided by the squared deviation from the mean image."""
-    assert nmse(np.array([[1.0], [3.0]]), np.array([[0.0], [1.0]]), np.array([0.0])) == pytest.approx(0.5)
+    assert nmse(
+        np.array([[1.0], [3.0]]), np.array([[0.0], [1.0]]), np.array([0.0])
+    ) == pytest.approx(0.5)
 
 
 def test_what_cannot_be_compared_is_refused() -> None:

@@ -37,7 +37,9 @@ def resized(writer: GraphWriter) -> list[str]:
     """A graph with Resize, whose scales stay in float32."""
     writer.weights.append(numpy_helper.from_array(np.array([1, 1, 2, 2], np.float32), "scales"))
     pooled = writer.add("AveragePool", writer.conv("x"), kernel_shape=[2, 2], strides=[2, 2])
-    return [writer.head(writer.add("Add", writer.add("Resize", writer.conv(pooled), "", "scales"), "x"))]
+    return [
+        writer.head(writer.add("Add", writer.add("Resize", writer.conv(pooled), "", "scales"), "x"))
+    ]
 
 
 @pytest.mark.slow
@@ -67,5 +69,6 @@ def check(graph: StagedGraph) -> None:
             (got,) = run(halved.extract(cut, end, exit), tensors)
             assert got.dtype == np.float32
             np.testing.assert_allclose(got, expected, rtol=0, atol=0.01 * np.abs(expected).max())
+
     for cut in range(1, graph.num_stages + 1):
         assert {spec.dtype for spec in halved.get_specs(cut)} == {"float16"}

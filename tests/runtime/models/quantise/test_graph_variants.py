@@ -26,25 +26,52 @@ class Builder:
     def __init__(self) -> None:
         self.rng = np.random.default_rng(0)
         self.nodes: list[onnx.NodeProto] = []
-        self.weights = [numpy_helper.from_array(np.float32(value), name) for name, value in (("low", 0), ("high", 6), ("gain", 1 / 255))]
+        self.weights = [
+            numpy_helper.from_array(np.float32(value), name)
+            for name, value in (("low", 0), ("high", 6), ("gain", 1 / 255))
+        ]
 
-    def conv(self, name: str, source: str, result: str, shape: tuple[int, int, int], groups: int = 1, stride: int = 1) -> None:
-        """Add a convolution.  The filters of a depthwise one differ in scale, as after folding normalisations."""
+    def conv(
+        self,
+        name: str,
+        source: str,
+        result: str,
+        shape: tuple[int, int, int],
+        groups: int = 1,
+        stride: int = 1,
+    ) -> None:
+        """Add a convolution.
+
+        The filters of a depthwise one differ in scale, as after folding normalisations.
+        """
         out, inside, side = shape
-        weight = self.rng.normal(size=(out, inside // groups, side, side)) * (2 / (inside // groups * side**2)) ** 0.5
+        weight = (
+            self.rng.normal(size=(out, inside // groups, side, side))
+            * (2 / (inside // groups * side**2)) ** 0.5
+        )
         if groups > 1:
             weight *= np.exp(self.rng.normal(size=(out, 1, 1, 1)))
+
         self.weights.append(numpy_helper.from_array(weight.astype(np.float32), f"{name}.weight"))
-        attributes = {"kernel_shape": [side, side], "pads": [side // 2] * 4, "group": groups, "strides": [stride, stride]}
+        attributes = {
+            "kernel_shape": [side, side],
+            "pads": [side // 2] * 4,
+            "group": groups,
+            "strides": [stride, stride],
+        }
         self.add("Conv", [source, f"{name}.weight"], result, **attributes)
 
     def add(self, op: str, inputs: list[str], result: str, **attributes: object) -> None:
         """Add any other node."""
-        self.nodes.append(helper.make_node(op, inputs, [result], name=f"make_{result}", **attributes))
+        self.nodes.append(
+            helper.make_node(op, inputs, [result], name=f"make_{result}", **attributes)
+        )
 
 
 def inverted_residual() -> onnx.ModelProto:
-    """image - stem - a - expand - b - depthwise - c - project - d; a + d = e - conv - f - pool - logits, with ReLU6 at a, b, c."""
+    """image - stem - a - expand - b - depthwise - c - project - d; a + d = e - conv - f - pool -
+    logits, with ReLU6 at a, b, c.
+    """
     build = Builder()
     build.add("Cast", ["image"], "float", to=TensorProto.FLOAT)
     build.add("Mul", ["float", "gain"], "x")
@@ -82,7 +109,9 @@ def session(model: onnx.ModelProto, optimised: Path | None = None) -> ort.Infere
     options.intra_op_num_threads = 1
     if optimised is not None:
         options.optimized_model_filepath = str(optimised)
-    return ort.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
+    return ort.InferenceSession(
+        model.SerializeToString(), options, providers=["CPUExecutionProvider"]
+    )
 
 
 def predictions(graph: StagedGraph) -> np.ndarray:
@@ -98,7 +127,9 @@ def test_first_variant_is_the_graph_itself(forms: dict[str, StagedGraph]) -> Non
 
 
 @pytest.mark.parametrize(("variant", "limit"), [("fp16", 0.01), ("int8", 0.1)])
-def test_answers_stay_near_those_of_fp32(forms: dict[str, StagedGraph], variant: str, limit: float) -> None:
+def test_answers_stay_near_those_of_fp32(
+    forms: dict[str, StagedGraph], variant: str, limit: float
+) -> None:
     """Logits are float32 and differ little from fp32's."""
     expected, got = predictions(forms["fp32"]), predictions(forms[variant])
     assert got.dtype == np.float32
@@ -112,7 +143,9 @@ def test_cuts_carry_the_variants_bytes(forms: dict[str, StagedGraph], variant: s
     assert graph.get_specs(0) == forms["fp32"].get_specs(0)
     for cut in range(1, 7):
         specs = graph.get_specs(cut)
-        assert [spec.shape for spec in specs] == [spec.shape for spec in forms["fp32"].get_specs(cut)]
+        assert [spec.shape for spec in specs] == [
+            spec.shape for spec in forms["fp32"].get_specs(cut)
+        ]
         assert {np.dtype(spec.dtype).itemsize for spec in specs} == {BYTES[variant]}
 
 
@@ -124,9 +157,13 @@ def test_splitting_stays_transparent(forms: dict[str, StagedGraph], variant: str
     for cut in range(1, 6):
         first, second = session(graph.extract(0, cut, None)), session(graph.extract(cut, 6, 0))
         tensors = first.run(None, {"image": IMAGES[0]})
-        (parts,) = second.run(None, dict(zip((value.name for value in second.get_inputs()), tensors, strict=True)))
+        (parts,) = second.run(
+            None, dict(zip((value.name for value in second.get_inputs()), tensors, strict=True))
+        )
         tolerance = 1e-2 if variant == "fp16" else 1e-5
-        np.testing.assert_allclose(parts, whole, rtol=tolerance, atol=tolerance * np.abs(whole).max(), err_msg=f"cut {cut}")
+        np.testing.assert_allclose(
+            parts, whole, rtol=tolerance, atol=tolerance * np.abs(whole).max(), err_msg=f"cut {cut}"
+        )
 
 
 def test_int8_runs_in_integers(forms: dict[str, StagedGraph], tmp_path: Path) -> None:

@@ -15,7 +15,10 @@ from tests.runtime.models.graphs import run
 pytestmark = pytest.mark.slow
 
 CHANNELS, SIDE = 32, 32
-EXAMPLES = [[image] for image in np.random.default_rng(0).normal(size=(8, 1, 3, SIDE, SIDE)).astype(np.float32)]
+EXAMPLES = [
+    [image]
+    for image in np.random.default_rng(0).normal(size=(8, 1, 3, SIDE, SIDE)).astype(np.float32)
+]
 
 
 def convolution(inputs: int, outputs: int, size: int = 3, groups: int = 1) -> nn.Conv2d:
@@ -26,7 +29,8 @@ def export(*layers: nn.Module) -> onnx.ModelProto:
     """The layers between a first and a last convolution."""
     torch.manual_seed(0)
     return export_graph(
-        nn.Sequential(convolution(3, CHANNELS), *layers, convolution(CHANNELS, CHANNELS, 1)), torch.from_numpy(EXAMPLES[0][0])
+        nn.Sequential(convolution(3, CHANNELS), *layers, convolution(CHANNELS, CHANNELS, 1)),
+        torch.from_numpy(EXAMPLES[0][0]),
     )
 
 
@@ -42,17 +46,27 @@ def test_all_but_the_first_and_the_last_are_quantised() -> None:
 
 
 def test_channels_of_very_different_size_stay_in_float() -> None:
-    """A depthwise convolution that enlarges small channels needs exact inputs, so the one before it must not round its output."""
+    """A depthwise convolution that enlarges small channels needs exact inputs, so the one before it
+    must not round its output.
+    """
     before, depthwise, after = (
         convolution(CHANNELS, CHANNELS),
         convolution(CHANNELS, CHANNELS, groups=CHANNELS),
         convolution(CHANNELS, CHANNELS),
     )
     sizes = torch.logspace(-3, 0, CHANNELS).view(-1, 1, 1, 1)
-    model = [before, nn.Hardswish(), depthwise, nn.Hardswish(), after, convolution(CHANNELS, CHANNELS)]
+    model = [
+        before,
+        nn.Hardswish(),
+        depthwise,
+        nn.Hardswish(),
+        after,
+        convolution(CHANNELS, CHANNELS),
+    ]
     assert num_quantised(export(*model)) == 3
     for parameter in (before.weight, before.bias):
         parameter.data *= sizes.view(-1, *[1] * (parameter.ndim - 1))
+
     depthwise.weight.data /= sizes
     changed = export(*model)
     assert num_quantised(changed) == 2
@@ -61,7 +75,17 @@ def test_channels_of_very_different_size_stay_in_float() -> None:
 
 
 @pytest.mark.parametrize(("size", "expected"), [(1, 0), (5, 2)])
-def test_layers_that_gain_less_time_than_their_conversions_take_stay_in_float(size: int, expected: int) -> None:
-    """A sigmoid has no integer kernel that ONNX Runtime finds here, so each layer has conversions on both sides."""
-    layers = [nn.Sigmoid(), convolution(CHANNELS, CHANNELS, size), nn.Sigmoid(), convolution(CHANNELS, CHANNELS, size), nn.Sigmoid()]
+def test_layers_that_gain_less_time_than_their_conversions_take_stay_in_float(
+    size: int, expected: int
+) -> None:
+    """A sigmoid has no integer kernel that ONNX Runtime finds here, so each layer has conversions
+    on both sides.
+    """
+    layers = [
+        nn.Sigmoid(),
+        convolution(CHANNELS, CHANNELS, size),
+        nn.Sigmoid(),
+        convolution(CHANNELS, CHANNELS, size),
+        nn.Sigmoid(),
+    ]
     assert num_quantised(export(*layers)) == expected

@@ -1,4 +1,6 @@
-"""Tests of the quantisation of matrix products and embeddings, in a small transformer with a padding mask."""
+"""Tests of the quantisation of matrix products and embeddings, in a small transformer with a
+padding mask.
+"""
 
 from __future__ import annotations
 
@@ -28,22 +30,32 @@ OUTLIER = 60.0
 
 
 class Encoder(nn.Module):
-    """A classifier of tokens with a padding mask.  One input channel of its layers is much larger than the others."""
+    """A classifier of tokens with a padding mask.
+
+    One input channel of its layers is much larger than the others.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.embed = nn.Embedding(WORDS, WIDTH)
-        layer = nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, batch_first=True, activation="gelu", norm_first=True)
+        layer = nn.TransformerEncoderLayer(
+            WIDTH, 4, 2 * WIDTH, batch_first=True, activation="gelu", norm_first=True
+        )
         self.encode = nn.TransformerEncoder(layer, 3, enable_nested_tensor=False)
         self.classify = nn.Linear(WIDTH, 5)
         for block in self.encode.layers:
-            for norm, weight in ((block.norm1, block.self_attn.in_proj_weight), (block.norm2, block.linear1.weight)):
+            for norm, weight in (
+                (block.norm1, block.self_attn.in_proj_weight),
+                (block.norm2, block.linear1.weight),
+            ):
                 norm.weight.data[7] *= OUTLIER
                 weight.data[:, 7] /= OUTLIER
 
     def forward(self, ids: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
         """int64 [N, T] twice -> logits [N, 5]"""
-        logits: torch.Tensor = self.classify(self.encode(self.embed(ids), src_key_padding_mask=mask == 0).mean(1))
+        logits: torch.Tensor = self.classify(
+            self.encode(self.embed(ids), src_key_padding_mask=mask == 0).mean(1)
+        )
         return logits
 
 
@@ -51,7 +63,10 @@ def examples(num: int, seed: int) -> list[list[np.ndarray]]:
     """Token ids, and masks with padding at the end."""
     rng = np.random.default_rng(seed)
     lengths = rng.integers(4, LENGTH + 1, num)
-    return [[rng.integers(0, WORDS, (1, LENGTH)), (np.arange(LENGTH) < length).astype(np.int64)[None]] for length in lengths]
+    return [
+        [rng.integers(0, WORDS, (1, LENGTH)), (np.arange(LENGTH) < length).astype(np.int64)[None]]
+        for length in lengths
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -91,19 +106,32 @@ def test_parts_give_exactly_the_prediction_of_the_whole(quantised: StagedGraph) 
         assert_splits_transparently(quantised, inputs, run(whole, inputs), rtol=0.0)
 
 
-def test_files_shrink_and_no_cut_is_clamped_to_the_sample(fp32: StagedGraph, quantised: StagedGraph) -> None:
+def test_files_shrink_and_no_cut_is_clamped_to_the_sample(
+    fp32: StagedGraph, quantised: StagedGraph
+) -> None:
     for cut in range(1, fp32.num_stages + 1):
-        assert [spec.dtype for spec in quantised.get_specs(cut)] == [spec.dtype for spec in fp32.get_specs(cut)]
-    weights = [sum(len(each.raw_data) for each in graph.model.graph.initializer) for graph in (fp32, quantised)]
+        assert [spec.dtype for spec in quantised.get_specs(cut)] == [
+            spec.dtype for spec in fp32.get_specs(cut)
+        ]
+    weights = [
+        sum(len(each.raw_data) for each in graph.model.graph.initializer)
+        for graph in (fp32, quantised)
+    ]
     assert weights[1] < 0.4 * weights[0]
 
 
-def test_products_run_in_integers(fp32: StagedGraph, quantised: StagedGraph, tmp_path: Path) -> None:
+def test_products_run_in_integers(
+    fp32: StagedGraph, quantised: StagedGraph, tmp_path: Path
+) -> None:
     """ONNX Runtime finds integer kernels for all layers but the last."""
     options = ort.SessionOptions()
     options.log_severity_level = 3
     options.optimized_model_filepath = str(tmp_path / "optimised.onnx")
-    ort.InferenceSession(quantised.model.SerializeToString(), options, providers=["CPUExecutionProvider"])
+    ort.InferenceSession(
+        quantised.model.SerializeToString(), options, providers=["CPUExecutionProvider"]
+    )
     kinds = Counter(node.op_type for node in onnx.load(tmp_path / "optimised.onnx").graph.node)
-    assert kinds["QGemm"] + kinds["MatMulIntegerToFloat"] == len(find_products(fp32.model.graph)) == 12
+    assert (
+        kinds["QGemm"] + kinds["MatMulIntegerToFloat"] == len(find_products(fp32.model.graph)) == 12
+    )
     assert kinds["Gemm"] == 1

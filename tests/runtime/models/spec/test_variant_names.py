@@ -7,7 +7,12 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.compression import FORMS
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
-from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, VariantName, parse_variant
+from drlctl.runtime.models.spec.variant_names import (
+    FORM_NAMES,
+    GRAPH_NAMES,
+    VariantName,
+    parse_variant,
+)
 
 
 def test_names_are_those_of_the_registries() -> None:
@@ -19,7 +24,8 @@ def test_names_are_those_of_the_registries() -> None:
 def test_every_pair_has_one_name() -> None:
     """Every combination of compression and precision has one name, which can be parsed."""
     names = {
-        "+".join(part for part in (form, graph) if part not in {"dense", "fp32"}) or "fp32": VariantName(form, graph)
+        "+".join(part for part in (form, graph) if part not in {"dense", "fp32"})
+        or "fp32": VariantName(form, graph)
         for form in FORM_NAMES
         for graph in GRAPH_NAMES
     }
@@ -27,7 +33,20 @@ def test_every_pair_has_one_name() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["", "+", "dense", "half", "pruned+", "+int8", "int8+pruned", "pruned+fp32", "dense+int8", "int8+", "pruned+slim"]
+    "name",
+    [
+        "",
+        "+",
+        "dense",
+        "half",
+        "pruned+",
+        "+int8",
+        "int8+pruned",
+        "pruned+fp32",
+        "dense+int8",
+        "int8+",
+        "pruned+slim",
+    ],
 )
 def test_other_names_are_refused(name: str) -> None:
     """Other spellings of a name are refused."""

@@ -9,17 +9,33 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.node.features.reports import DeviceReports
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, sent, submit, tick
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    pass_time,
+    received,
+    sent,
+    submit,
+    tick,
+)
 
 
 def test_an_ended_request_is_reported_once_with_the_id_of_its_observation() -> None:
     device = make_device(controller=True, asks=True)
     (observation,) = sent(device.handle(submit(7, 1.0)), "down")
-    device.handle(received(Decided(request_id=observation.request_id, decision=decision((3, 3))), at_s=1.0))
+    device.handle(
+        received(Decided(request_id=observation.request_id, decision=decision((3, 3))), at_s=1.0)
+    )
     device.handle(computed(7, 1.0, 1.2, [LOGITS]))
     (report,) = sent(device.handle(tick(1.2)), "controller")
     (ended,) = report.ended
-    assert (ended.request_id, ended.status, ended.is_comparable) == (observation.request_id, "ok", True)
+    assert (ended.request_id, ended.status, ended.is_comparable) == (
+        observation.request_id,
+        "ok",
+        True,
+    )
     assert ended.parts_s == pytest.approx((0.2, 0, 0, 0, 0))
     assert sent(device.handle(tick(1.3)), "controller") == []
     assert [later.ended for later in sent(device.handle(tick(3.3)), "controller")] == [()]
@@ -45,18 +61,24 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
 
 
 @pytest.mark.parametrize(("is_closed", "held"), [(True, [1, 3, 5]), (False, [3, 5])])
-def test_requests_are_held_until_the_controller_answers_again(is_closed: bool, held: list[int]) -> None:
+def test_requests_are_held_until_the_controller_answers_again(
+    is_closed: bool, held: list[int]
+) -> None:
     device = make_device(controller=True, upstream=False)
     if is_closed:
         device.handle(ConnectionChanged(source="controller", change="closed", at_s=0.9))
+
     for second in (1, 3, 5):
         device.handle(submit(second, second))
         device.handle(computed(second, second, second + 0.25, [LOGITS]))
         (report,) = sent(device.handle(tick(second + 0.5)), "controller")
         assert len(report.ended) == (second not in held)
+
     device.handle(received(Rollout(), at_s=6.0, source="controller"))
     reports = sent(device.handle(tick(7.0)), "controller")
-    assert [(report.ended[0].request_id, report.origins[0].age_s) for report in reports] == [(second, 7 - second) for second in held]
+    assert [(report.ended[0].request_id, report.origins[0].age_s) for report in reports] == [
+        (second, 7 - second) for second in held
+    ]
 
 
 def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> None:
@@ -65,6 +87,7 @@ def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> N
     for second in range(1, 13, 2):
         device.handle(submit(second, second))
         pass_time(device, second, second + 2)
+
     pass_time(device, 13.0, 70.0)
     reports = []
     for second in (70, 71, 72):
@@ -74,7 +97,9 @@ def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> N
 
 
 def test_the_load_is_reported_although_a_traffic_budget_leaves_out_the_requests() -> None:
-    device = make_device(controller=True, upstream=False, limits=RequestLimits(goals=DeviceGoals(traffic_bytes=2e9)))
+    device = make_device(
+        controller=True, upstream=False, limits=RequestLimits(goals=DeviceGoals(traffic_bytes=2e9))
+    )
     reports = []
     for number in range(4, 800):
         at_s = number / 4

@@ -49,20 +49,33 @@ def test_a_stream_whose_time_goes_back_begins_again() -> None:
     assert reasons == ["first", "first", "unchanged", "stale"]
 
 
-def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes)
+def test_only_the_outputs_that_are_kept_count_for_their_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(
+        "drlctl.runtime.node.features.frame_filter.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes
+    )
     streams = Streams(CONFIG)
     for name in "xy":
         streams.record_response(
-            named(name, client=1), streams.check(named(name, client=1), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME]))
+            named(name, client=1),
+            streams.check(named(name, client=1), FRAME, 0.0),
+            replace(ANSWER, outputs=pack([FRAME])),
         )
+
     streams.forget(1)
     for name in "aabbc":
-        streams.record_response(named(name), streams.check(named(name), FRAME, 0.0), replace(ANSWER, outputs=pack([FRAME])))
+        streams.record_response(
+            named(name),
+            streams.check(named(name), FRAME, 0.0),
+            replace(ANSWER, outputs=pack([FRAME])),
+        )
     assert [streams.answer(named(name)) is not None for name in "abc"] == [False, True, True]
 
 
-def test_the_stream_that_was_silent_for_longest_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_stream_that_was_silent_for_longest_is_forgotten_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Above the maximum number of streams, the one with the oldest frame is removed."""
     monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_STREAMS", 2)
     streams = Streams(CONFIG)

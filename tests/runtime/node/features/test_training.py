@@ -14,5 +14,7 @@ def test_the_serving_latency_is_that_of_responses() -> None:
     client = FederatedClient(MagicMock())
     training = Training(MagicMock(role=client))
     training.on_outcome(MagicMock(), Outcome(request_id=0, status="ok", latency_s=0.1), MagicMock())
-    training.on_outcome(MagicMock(), Outcome(request_id=1, status="expired", latency_s=0.3), MagicMock())
+    training.on_outcome(
+        MagicMock(), Outcome(request_id=1, status="expired", latency_s=0.3), MagicMock()
+    )
     assert list(client.latencies_s) == [0.1]

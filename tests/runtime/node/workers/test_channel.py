@@ -20,7 +20,9 @@ def test_a_peer_that_does_not_read_stalls_no_event_loop() -> None:
         for array in arrays:
             ours.send(array)
         for array in arrays:
-            np.testing.assert_array_equal(await asyncio.to_thread(theirs.receive), array, strict=True)
+            np.testing.assert_array_equal(
+                await asyncio.to_thread(theirs.receive), array, strict=True
+            )
 
     asyncio.run(exchange())
     theirs.socket.send(b"\0\0\0")

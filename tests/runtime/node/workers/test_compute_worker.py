@@ -62,7 +62,9 @@ def test_an_emulated_tier_loses_no_time_between_waiting_jobs(
 
 
 def test_tensors_as_they_are_cost_no_codec_time(worker: ComputeWorker, digits_model: Path) -> None:
-    """Only a codec's own time counts as codec time, so that emulation does not multiply the host's overhead."""
+    """Only a codec's own time counts as codec time, so that emulation does not multiply the host's
+    overhead.
+    """
     assert worker.perform(job(digits_model, slowdown=20.0)).codec_s == 0.0
     coded = msgspec.structs.replace(job(digits_model, slowdown=20.0), codec="identity+zstd")
     assert worker.perform(coded).codec_s > 0.0
@@ -72,7 +74,9 @@ def batch(digits_model: Path, *, num_rows: int = 3, slowdown: float = 1.0) -> Ru
     """The job for several requests, each with an image."""
     images = load_examples(digits_model, "test").images
     rows = tuple(
-        msgspec.structs.replace(job(digits_model, slowdown=slowdown), request_id=number, payload=pack([images[number]]))
+        msgspec.structs.replace(
+            job(digits_model, slowdown=slowdown), request_id=number, payload=pack([images[number]])
+        )
         for number in range(num_rows)
     )
     return RunBatch(rows=rows, fixed_fraction=0.25)
@@ -92,7 +96,9 @@ def test_rows_of_a_batch_are_what_they_are_alone(worker: ComputeWorker, digits_m
     assert len({(row.started_at_s, row.finished_at_s, row.codec_s) for row in done.rows}) == 1
 
 
-def test_a_bad_row_is_blamed_only_when_it_runs_alone(worker: ComputeWorker, digits_model: Path) -> None:
+def test_a_bad_row_is_blamed_only_when_it_runs_alone(
+    worker: ComputeWorker, digits_model: Path
+) -> None:
     given = batch(digits_model)
     short = msgspec.structs.replace(given.rows[1].payload, frames=(b"short",))
     rows = (given.rows[0], msgspec.structs.replace(given.rows[1], payload=short), given.rows[2])
@@ -105,17 +111,23 @@ def test_a_batch_is_paced_by_its_cost_model(worker: ComputeWorker, digits_model:
     """On an emulated tier, a batch takes at least as long as its cost model says."""
     alone_s = load_manifest(digits_model).sum_reference_s("int8", 0, 1, None)
     done = worker.perform(batch(digits_model, slowdown=50.0))
-    assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (0.25 + 0.75 * 3)
+    assert done.rows[0].finished_at_s - done.rows[0].started_at_s >= 50 * alone_s * (
+        0.25 + 0.75 * 3
+    )
 
 
-def test_cancelling_ends_an_emulated_wait(worker: ComputeWorker, digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancelling_ends_an_emulated_wait(
+    worker: ComputeWorker, digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cancellation = Cancellation()
 
     def cancel_while_waiting(limit_s: float) -> None:
         threading.Thread(target=cancellation.cancel).start()
         wait_unless_cancelled(limit_s)
 
-    monkeypatch.setattr("drlctl.runtime.node.workers.compute_worker.wait_unless_cancelled", cancel_while_waiting)
+    monkeypatch.setattr(
+        "drlctl.runtime.node.workers.compute_worker.wait_unless_cancelled", cancel_while_waiting
+    )
     with cancellation:
         done = worker.perform(job(digits_model, slowdown=1e9))
     assert (done.error, done.status) == ("the computation was cancelled", "internal")
@@ -129,7 +141,17 @@ def test_a_lack_of_memory_is_not_the_inputs_fault(tmp_path: Path) -> None:
     engine = add(write(tmp_path, graph), unlabelled=arrays(tmp_path, x=np.arange(8).reshape(4, 2)))
     payload = pack([np.full((1, 3), 10**13)])
     stop = engine.manifest.num_stages
-    run = Run(request_id=1, model="net", variant="fp32", start=0, stop=stop, exit=0, payload=payload, codec="identity", slowdown=1)
+    run = Run(
+        request_id=1,
+        model="net",
+        variant="fp32",
+        start=0,
+        stop=stop,
+        exit=0,
+        payload=payload,
+        codec="identity",
+        slowdown=1,
+    )
     assert ComputeWorker({"net": engine}, Mock()).perform(run).status == "overload"
 
 
@@ -146,9 +168,15 @@ def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threadin
     """One client's delayed messages can be dropped, and others keep their times and order."""
     line = DelayLine(woken.set)
     now_s = time.perf_counter()
-    first, second = (Send(target="up", message=Leaving(), request_id=request_id) for request_id in (-2, make_local_id(2, 1)))
+    first, second = (
+        Send(target="up", message=Leaving(), request_id=request_id)
+        for request_id in (-2, make_local_id(2, 1))
+    )
     for wait_s in (0.0, 0.06, 0.09):
-        line.hold(Send(target="up", message=Leaving(), request_id=make_local_id(1, 1)), now_s + wait_s)
+        line.hold(
+            Send(target="up", message=Leaving(), request_id=make_local_id(1, 1)), now_s + wait_s
+        )
+
     line.hold(second, now_s + 0.1)
     line.hold(first, now_s + 0.05)
     line.drop(1)

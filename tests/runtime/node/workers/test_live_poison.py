@@ -37,7 +37,9 @@ from tests.runtime.node.test_process import serving
 pytestmark = pytest.mark.live
 
 CUTS = {"device": (1, 1), "edge": (0, 1), "cloud": (0, 0)}
-STATUSES = dict.fromkeys(["crash", "hang", "deadlock"], "bad_input") | dict.fromkeys(["allocation", "kill", "garbage"], "overload")
+STATUSES = dict.fromkeys(["crash", "hang", "deadlock"], "bad_input") | dict.fromkeys(
+    ["allocation", "kill", "garbage"], "overload"
+)
 IDS = itertools.count(1000)
 
 
@@ -57,14 +59,20 @@ def poisoned(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def make_topology(cores: int = 1, max_batch: int = 1) -> Topology:
     """The cache adds inspections. Without admission control, only poison can fail a request."""
     batching = BatchingConfig(max_batch=max_batch, fixed_fraction=0.9)
-    tier = TierConfig(cores=cores, batching=batching, cache=CacheConfig(), tenancy=TenancyConfig(admission=False))
+    tier = TierConfig(
+        cores=cores, batching=batching, cache=CacheConfig(), tenancy=TenancyConfig(admission=False)
+    )
     return Topology(peer_timeout_s=30.0, device=tier, edge=tier, cloud=tier)
 
 
 @contextmanager
-def run_device(model: Path, context: Context, topology: Topology) -> Iterator[tuple[RunningNodes, Session]]:
+def run_device(
+    model: Path, context: Context, topology: Topology
+) -> Iterator[tuple[RunningNodes, Session]]:
     with RunningNodes() as nodes:
-        nodes.start(NodeConfig(name="device", tier="device", model_dirs=(str(model),), topology=topology))
+        nodes.start(
+            NodeConfig(name="device", tier="device", model_dirs=(str(model),), topology=topology)
+        )
         with Session(context, nodes.device_address) as session:
             yield nodes, session
 
@@ -73,7 +81,9 @@ def send(session: Session, kind: str = "", tier: str = "device") -> int:
     """Send poison, or else a request whose input is its id."""
     number = next(IDS)
     decision = Decision(model="double", variant="fp32", cuts=CUTS[tier], exit=0)
-    submit = Submit(request_id=number, model="double", deadline_s=90.0, decision=decision, with_output=True)
+    submit = Submit(
+        request_id=number, model="double", deadline_s=90.0, decision=decision, with_output=True
+    )
     session.send(submit, np.array([[MARKS.get(kind, number), 1]], np.float32))
     return number
 
@@ -100,7 +110,10 @@ def read_fault(session: Session) -> str:
 
 
 def mix(session: Session, kind: str, tier: str, rng: random.Random) -> None:
-    """Send poison amid normal requests, and more of those until it has failed. An endless input is cancelled instead."""
+    """Send poison amid normal requests, and more of those until it has failed.
+
+    An endless input is cancelled instead.
+    """
     normal = [send(session, tier=tier) for _ in range(rng.randint(1, 4))]
     poison = send(session, kind, tier)
     statuses: dict[int, str] = {}
@@ -113,7 +126,11 @@ def mix(session: Session, kind: str, tier: str, rng: random.Random) -> None:
 
 
 def list_processes(nodes: RunningNodes) -> list[psutil.Process]:
-    return [each for node in map(psutil.Process, nodes.pids.values()) for each in (node, *node.children(recursive=True))]
+    return [
+        each
+        for node in map(psutil.Process, nodes.pids.values())
+        for each in (node, *node.children(recursive=True))
+    ]
 
 
 def is_running(process: psutil.Process) -> bool:
@@ -130,22 +147,31 @@ def test_any_poison_on_any_tier(model: Path, context: Context, cores: int, max_b
     rng = random.Random(cores + max_batch)
     shift = cores + max_batch // 4
     cases = [(kind, TIERS[(index + shift) % 3]) for index, kind in enumerate(MARKS)]
-    with launch_nodes(make_topology(cores, max_batch), model) as nodes, Session(context, nodes.device_address) as session:
+    with (
+        launch_nodes(make_topology(cores, max_batch), model) as nodes,
+        Session(context, nodes.device_address) as session,
+    ):
         wait_for_all_tiers(session)
         before_bytes = sum(each.memory_info().rss for each in list_processes(nodes))
         for kind, tier in rng.sample(cases, len(cases)):
             address = urlsplit(nodes.addresses[tier])
             with closing(socket.create_connection((address.hostname, address.port))) as stalled:
-                stalled.sendall(b"\xff" + bytes(8) + b"\x7f\x03")  # the beginning of ZeroMQ's greeting
+                # The beginning of ZeroMQ's greeting.
+                stalled.sendall(b"\xff" + bytes(8) + b"\x7f\x03")
                 mix(session, kind, tier, rng)
-        assert set(collect(session, last := [send(session, tier=tier) for tier in TIERS]).items()) >= {(number, "ok") for number in last}
+
+        assert set(
+            collect(session, last := [send(session, tier=tier) for tier in TIERS]).items()
+        ) >= {(number, "ok") for number in last}
         nodes.check()
         assert len(list_processes(nodes)) == 3 * len(TIERS)
         assert sum(each.memory_info().rss for each in list_processes(nodes)) < before_bytes + 50e6
 
 
 @pytest.mark.long
-def test_innocent_requests_survive_in_a_batch_and_on_another_core(model: Path, context: Context) -> None:
+def test_innocent_requests_survive_in_a_batch_and_on_another_core(
+    model: Path, context: Context
+) -> None:
     with run_device(model, context, make_topology(2, 4)) as (nodes, session):
         for kind in ("crash", "allocation", "kill", "garbage"):
             mix(session, kind, "device", random.Random(0))
@@ -172,7 +198,9 @@ def test_a_hung_worker_is_replaced(model: Path, context: Context) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["crash 1", "crash 3", "hang 1", "hang 3", "error 1"])
-def test_a_sick_machine_takes_the_blame_and_recovers(model: Path, context: Context, tmp_path: Path, fault: str) -> None:
+def test_a_sick_machine_takes_the_blame_and_recovers(
+    model: Path, context: Context, tmp_path: Path, fault: str
+) -> None:
     statuses: set[str] = set()
 
     def has_failed() -> bool:
@@ -203,7 +231,9 @@ def test_a_stream_of_poison_leaves_the_machine_healthy(model: Path, context: Con
 
 
 @pytest.mark.long
-def test_a_machine_with_an_unexplained_crash_blames_no_input(model: Path, context: Context, tmp_path: Path) -> None:
+def test_a_machine_with_an_unexplained_crash_blames_no_input(
+    model: Path, context: Context, tmp_path: Path
+) -> None:
     """The poison has just used up the long self-test, so the machine passes despite its fault."""
     with run_device(model, context, make_topology()) as (nodes, session):
         assert ask(session, "crash") == "bad_input"
@@ -231,11 +261,18 @@ def test_a_stopped_node_leaves_no_hung_worker(model: Path, context: Context, num
         assert nodes.processes["device"].stop() == (0 if number == signal.SIGTERM else -number)
 
 
-def test_a_job_within_its_expected_time_is_not_hung(model: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_within_its_expected_time_is_not_hung(
+    model: Path, context: Context, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One long operator cannot be cancelled. A suspended worker stands in for it."""
     monkeypatch.undo()  # this process keeps its fork server, which must not be poisoned
     monkeypatch.setattr(supervisor, "SILENT_PERIODS", 1000)
-    config = NodeConfig(name="device", tier="device", model_dirs=(str(model),), topology=Topology(device=TierConfig(cores=1)))
+    config = NodeConfig(
+        name="device",
+        tier="device",
+        model_dirs=(str(model),),
+        topology=Topology(device=TierConfig(cores=1)),
+    )
     with serving(config) as node, Session(context, node.address) as session:
         psutil.Process(node._workers._child.pid).suspend()
         number = send(session)

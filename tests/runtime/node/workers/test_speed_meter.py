@@ -26,7 +26,12 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
     engines["digits"] = engine
     meter.report_speeds(time.perf_counter(), may_repeat=False)
     wait_until(lambda: bool(meter._thread.done), "the measurement")
-    assert [variant for variant, _ in meter.report_speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
+    assert [
+        variant
+        for variant, _ in meter.report_speeds(time.perf_counter(), may_repeat=True)[
+            version
+        ].slowdowns
+    ] == ["fp32", "int8"]
 
     for _ in range(5):
         meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
@@ -46,13 +51,23 @@ def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_m
     meter.measure_all()
     for _ in range(2):
         meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
+
     later_s = time.perf_counter() + 1
-    assert round(meter.report_speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
+    assert (
+        round(
+            meter.report_speeds(later_s, may_repeat=True, is_needed=True)[
+                engine.manifest.version
+            ].slowdown
+        )
+        == 10_000
+    )
     wait_until(lambda: bool(meter._thread.done), "the measurement")
     assert meter.report_speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
 
 
-def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_ends_a_repeated_measurement(
+    digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     engine = Engine(digits_model)
     runs: list[object] = []
     meter = SpeedMeter({"digits": engine})
@@ -76,7 +91,9 @@ def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path)
     engine = Engine(digits_model)
     meter = SpeedMeter({"digits": engine}, emulated=25.0)
     meter.measure_all()
-    assert meter.report_speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
+    assert meter.report_speeds(0.0, may_repeat=True) == {
+        engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)
+    }
     assert not engine.list_providers(), "nothing was computed"
 
 

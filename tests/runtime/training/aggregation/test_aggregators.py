@@ -20,23 +20,34 @@ COUNTS = [3, 1, 4, 1, 5, 9, 2, 6, 5]
 def test_fedavg_is_the_sum_of_products() -> None:
     """sum n_k d_k / n for each coordinate."""
     total = sum(COUNTS)
-    expected = [sum(n * float(row[j]) for n, row in zip(COUNTS, DELTAS, strict=True)) / total for j in range(4)]
-    moved, _ = AGGREGATORS["fedavg"].aggregate(np.zeros(4, np.float32), updates_of(DELTAS, COUNTS), AGGREGATORS["fedavg"].start(4))
+    expected = [
+        sum(n * float(row[j]) for n, row in zip(COUNTS, DELTAS, strict=True)) / total
+        for j in range(4)
+    ]
+    moved, _ = AGGREGATORS["fedavg"].aggregate(
+        np.zeros(4, np.float32), updates_of(DELTAS, COUNTS), AGGREGATORS["fedavg"].start(4)
+    )
     np.testing.assert_allclose(moved, expected, rtol=1e-6)
 
 
 def test_averaging_deltas_is_averaging_weights() -> None:
     """w + mean(w_k - w) = mean(w_k), as in McMahan's Algorithm 1."""
     start = np.linspace(-1, 1, 4, dtype=np.float32)
-    moved, _ = AGGREGATORS["fedavg"].aggregate(start, updates_of(DELTAS, COUNTS), AGGREGATORS["fedavg"].start(4))
-    np.testing.assert_allclose(moved, np.average(start + DELTAS, axis=0, weights=COUNTS), rtol=1e-5, atol=1e-6)
+    moved, _ = AGGREGATORS["fedavg"].aggregate(
+        start, updates_of(DELTAS, COUNTS), AGGREGATORS["fedavg"].start(4)
+    )
+    np.testing.assert_allclose(
+        moved, np.average(start + DELTAS, axis=0, weights=COUNTS), rtol=1e-5, atol=1e-6
+    )
 
 
 def test_median_is_that_of_the_standard_library() -> None:
     """For odd and even numbers of clients."""
     for rows in (DELTAS, DELTAS[:8]):
         expected = [statistics.median(map(float, rows[:, j])) for j in range(4)]
-        np.testing.assert_allclose(AGGREGATORS["median"].rule(updates_of(rows)), expected, rtol=1e-6)
+        np.testing.assert_allclose(
+            AGGREGATORS["median"].rule(updates_of(rows)), expected, rtol=1e-6
+        )
 
 
 def test_trimmed_mean_drops_extremes_of_each_coordinate() -> None:
@@ -51,7 +62,9 @@ def plain_krum_scores(rows: np.ndarray, num_attackers: int) -> list[float]:
     scores = []
     for i in range(len(rows)):
         distances = sorted(
-            sum((float(a) - float(b)) ** 2 for a, b in zip(rows[i], rows[j], strict=True)) for j in range(len(rows)) if j != i
+            sum((float(a) - float(b)) ** 2 for a, b in zip(rows[i], rows[j], strict=True))
+            for j in range(len(rows))
+            if j != i
         )
         scores.append(sum(distances[: len(rows) - num_attackers - 2]))
     return scores
@@ -59,7 +72,9 @@ def plain_krum_scores(rows: np.ndarray, num_attackers: int) -> list[float]:
 
 @pytest.mark.parametrize(("num_updates", "num_attackers"), [(5, 1), (6, 1), (7, 2), (9, 3)])
 def test_krum_selects_by_the_written_out_score(num_updates: int, num_attackers: int) -> None:
-    """Krum selects the update with the best score, multi-Krum the mean of the K - f - 2 best, for the largest f with K >= 2f + 3."""
+    """Krum selects the update with the best score, multi-Krum the mean of the K - f - 2 best, for
+    the largest f with K >= 2f + 3.
+    """
     rows = DELTAS[:num_updates]
     order = np.argsort(plain_krum_scores(rows, num_attackers), kind="stable")
     np.testing.assert_array_equal(krum(updates_of(rows)), rows[order[0]])
@@ -68,14 +83,19 @@ def test_krum_selects_by_the_written_out_score(num_updates: int, num_attackers: 
 
 
 def test_krum_never_selects_two_colluding_outliers() -> None:
-    """Two equal outliers have distance 0 to each other, but a distant third neighbour: 7 >= 2f + 3 with f = 2."""
+    """Two equal outliers have distance 0 to each other, but a distant third neighbour: 7 >= 2f + 3
+    with f = 2.
+    """
     rows = np.array([[0.0], [0.1], [0.2], [0.3], [0.4], [50.0], [50.0]], np.float32)
     assert krum(updates_of(rows)) < 1.0
     assert krum(updates_of(rows), several=True) < 1.0
 
 
 def test_norm_clipping_by_hand() -> None:
-    """(3, 4) with norm 5 is clipped to (0.3, 0.4) at the median norm 0.5. Shorter updates are unchanged."""
+    """(3, 4) with norm 5 is clipped to (0.3, 0.4) at the median norm 0.5.
+
+    Shorter updates are unchanged.
+    """
     rows = np.array([[3.0, 4.0], [0.0, 0.5], [0.0, 0.0]], np.float32)
     np.testing.assert_allclose(norm_clipped(updates_of(rows)), [0.1, 0.9 / 3], rtol=1e-6)
 

@@ -11,31 +11,52 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.messages import PrivacyConfig
-from drlctl.runtime.training.aggregation.differential_privacy import ORDERS, account, compute_private_mean, renyi_epsilon
+from drlctl.runtime.training.aggregation.differential_privacy import (
+    ORDERS,
+    account,
+    compute_private_mean,
+    renyi_epsilon,
+)
 from tests.runtime.training.updates import updates_of
 
 MNIST_FRACTION = 256 / 60_000
 
 
-def config_of(noise: float = 1.0, fraction: float = 0.01, max_norm: float = 1.0, delta: float = 1e-5) -> PrivacyConfig:
+def config_of(
+    noise: float = 1.0, fraction: float = 0.01, max_norm: float = 1.0, delta: float = 1e-5
+) -> PrivacyConfig:
     """Settings with delta = 1e-5."""
-    return PrivacyConfig(max_norm=max_norm, noise_multiplier=noise, sampling_fraction=fraction, delta=delta)
+    return PrivacyConfig(
+        max_norm=max_norm, noise_multiplier=noise, sampling_fraction=fraction, delta=delta
+    )
 
 
 @pytest.mark.parametrize(
     ("noise", "fraction", "rounds", "published"),
     [
-        (4.0, 0.01, 10_000, 1.26),  # Abadi et al., CCS 2016, section 3.2: the moments accountant's figure
-        (1.12, MNIST_FRACTION, 60 * 60_000 // 256, 2.92),  # TensorFlow Privacy, tutorials/README.md, the three rows of its table
+        # Abadi et al., CCS 2016, section 3.2: the moments accountant's figure.
+        (4.0, 0.01, 10_000, 1.26),
+        # TensorFlow Privacy, tutorials/README.md, the three rows of its table.
+        (1.12, MNIST_FRACTION, 60 * 60_000 // 256, 2.92),
         (0.6, MNIST_FRACTION, 30 * 60_000 // 256, 9.74),
         (1.2, MNIST_FRACTION, 10 * 60_000 // 256, 1.20),
-        (1.3, MNIST_FRACTION, 20 * 60_000 // 256, 1.34),  # Bu et al., HDSR 2020, figure 4: the moments accountant's two figures
+        # Bu et al., HDSR 2020, figure 4: the moments accountant's two figures.
+        (1.3, MNIST_FRACTION, 20 * 60_000 // 256, 1.34),
         (0.7, MNIST_FRACTION, 70 * 60_000 // 256, 8.68),
     ],
 )
-def test_epsilon_is_the_published_one(noise: float, fraction: float, rounds: int, published: float) -> None:
-    """At delta = 1e-5. Integer orders alone give at least the published epsilon, and here at most 3 % more."""
-    assert published - 0.005 <= account(config_of(noise, fraction), {fraction: rounds}) <= 1.035 * published
+def test_epsilon_is_the_published_one(
+    noise: float, fraction: float, rounds: int, published: float
+) -> None:
+    """At delta = 1e-5.
+
+    Integer orders alone give at least the published epsilon, and here at most 3 % more.
+    """
+    assert (
+        published - 0.005
+        <= account(config_of(noise, fraction), {fraction: rounds})
+        <= 1.035 * published
+    )
 
 
 def test_without_sampling_it_is_the_gaussian_mechanism() -> None:
@@ -53,7 +74,9 @@ def test_renyi_epsilon_is_the_integral_that_defines_it(order: int) -> None:
     density = np.exp(-(x**2) / (2 * noise**2)) / (noise * math.sqrt(2 * math.pi))
     ratio = 1 - fraction + fraction * np.exp((2 * x - 1) / (2 * noise**2))
     integral = float(np.sum(density * ratio**order) * (x[1] - x[0]))
-    assert renyi_epsilon(noise, fraction, order) == pytest.approx(math.log(integral) / (order - 1), rel=1e-6)
+    assert renyi_epsilon(noise, fraction, order) == pytest.approx(
+        math.log(integral) / (order - 1), rel=1e-6
+    )
 
 
 @pytest.mark.slow
@@ -70,7 +93,10 @@ def test_epsilon_is_monotone(noise: float, fraction: float, rounds: int) -> None
 
 
 def test_rounds_of_different_fractions_add_up() -> None:
-    """Without sampling, order 2 costs 1 / z^2 per round. Sampled rounds add their own cost, in any order."""
+    """Without sampling, order 2 costs 1 / z^2 per round.
+
+    Sampled rounds add their own cost, in any order.
+    """
     whole = {order: 3 * order / (2 * 100.0**2) + math.log(1e5) / (order - 1) for order in ORDERS}
     assert account(config_of(100.0), {1.0: 3}) == pytest.approx(min(whole.values()))
     both = min(epsilon + 2 * renyi_epsilon(100.0, 0.5, order) for order, epsilon in whole.items())
@@ -85,7 +111,9 @@ def test_the_ends_of_the_scale() -> None:
 
 
 def test_the_private_mean_without_noise_by_hand() -> None:
-    """(3, 4) is clipped to (0.6, 0.8), (0, 0.5) is unchanged, and their sum is divided by 4 expected clients."""
+    """(3, 4) is clipped to (0.6, 0.8), (0, 0.5) is unchanged, and their sum is divided by 4
+    expected clients.
+    """
     updates = updates_of(np.array([[3.0, 4.0], [0.0, 0.5]], np.float32))
     mean = compute_private_mean(updates, config_of(noise=0.0), 4.0, np.random.default_rng(0))
     np.testing.assert_allclose(mean, [0.15, 1.3 / 4], rtol=1e-6)
@@ -94,7 +122,9 @@ def test_the_private_mean_without_noise_by_hand() -> None:
 def test_the_noise_has_the_promised_size() -> None:
     """z C / num_expected, over 20000 coordinates, within five standard errors."""
     updates = updates_of(np.zeros((1, 20_000), np.float32))
-    mean = compute_private_mean(updates, config_of(noise=2.0, max_norm=3.0), 10.0, np.random.default_rng(0))
+    mean = compute_private_mean(
+        updates, config_of(noise=2.0, max_norm=3.0), 10.0, np.random.default_rng(0)
+    )
     assert float(mean.std()) == pytest.approx(0.6, rel=5 / math.sqrt(2 * 20_000))
     assert abs(float(mean.mean())) < 5 * 0.6 / math.sqrt(20_000)
 
@@ -103,18 +133,32 @@ def test_one_client_moves_the_mean_by_at_most_its_bound() -> None:
     """The sensitivity, measured with the same noise."""
     rows = np.random.default_rng(1).normal(size=(5, 8)).astype(np.float32)
     rows[4] *= 1e6
-    with_, without = (compute_private_mean(updates_of(part), config_of(), 5.0, np.random.default_rng(2)) for part in (rows, rows[:4]))
+    with_, without = (
+        compute_private_mean(updates_of(part), config_of(), 5.0, np.random.default_rng(2))
+        for part in (rows, rows[:4])
+    )
     assert np.linalg.norm(with_ - without) <= 1.0 / 5.0 + 1e-6
 
 
 def test_impossible_promises_are_refused() -> None:
-    for change in ({"fraction": 0.0}, {"fraction": 1.1}, {"delta": 0.0}, {"noise": -1.0}, {"max_norm": 0.0}, {"noise": math.nan}):
+    for change in (
+        {"fraction": 0.0},
+        {"fraction": 1.1},
+        {"delta": 0.0},
+        {"noise": -1.0},
+        {"max_norm": 0.0},
+        {"noise": math.nan},
+    ):
         with pytest.raises(InvalidConfig):
             config_of(**change)
+
     for releases in ({0.01: -1}, {0.0: 1}, {1.1: 1}):
         with pytest.raises(InvalidInput):
             account(config_of(), releases)
+
     with pytest.raises(InvalidInput):
         renyi_epsilon(1.0, 0.5, 1)
     with pytest.raises(InvalidInput):
-        compute_private_mean(updates_of(np.zeros((1, 1), np.float32)), config_of(), 0.0, np.random.default_rng(0))
+        compute_private_mean(
+            updates_of(np.zeros((1, 1), np.float32)), config_of(), 0.0, np.random.default_rng(0)
+        )

@@ -11,7 +11,10 @@ from drlctl.runtime.training.aggregation.update import Update
 
 
 def update(*delta: float, num_examples: int = 1) -> Update:
-    return Update(header=UpdateHeader(client="c", round=0, num_examples=num_examples), delta=np.array(delta, np.float32))
+    return Update(
+        header=UpdateHeader(client="c", round=0, num_examples=num_examples),
+        delta=np.array(delta, np.float32),
+    )
 
 
 @pytest.mark.parametrize(
@@ -20,7 +23,8 @@ def update(*delta: float, num_examples: int = 1) -> Update:
         ((update(1, 2), update(1, 2)), 0.0),
         ((update(1, 0), update(-1, 0)), 1.0),
         ((update(1, 0), update(0, 1)), 0.5),
-        ((update(1, 0, num_examples=3), update(-1, 0)), 0.75),  # the mean is a half, of which the square is a quarter
+        # The mean is a half, of which the square is a quarter.
+        ((update(1, 0, num_examples=3), update(-1, 0)), 0.75),
     ],
 )
 def test_drift_is_what_the_mean_does_not_have(updates: tuple[Update, ...], expected: float) -> None:

@@ -9,7 +9,16 @@ import pytest
 import torch
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Round, StragglerSpec, TauSpec, UpdateHeader
+from drlctl.runtime.messages import (
+    DataSpec,
+    FitJob,
+    LocalSpec,
+    NetworkSpec,
+    Round,
+    StragglerSpec,
+    TauSpec,
+    UpdateHeader,
+)
 from drlctl.runtime.models.learn.train import compute_loss
 from drlctl.runtime.training.aggregation.gradient_code import decode, make_encoding
 from drlctl.runtime.training.aggregation.update import Update
@@ -47,8 +56,9 @@ def test_too_few_answers_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("tolerated", [1, 2])
 def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
-    """Clients and server of a job with one step on all examples: for every choice of missing clients, the new weights are those of one
-    step with the gradient over all data, to 1e-6."""
+    """Clients and server of a job with one step on all examples: for every choice of missing
+    clients, the new weights are those of one step with the gradient over all data, to 1e-6.
+    """
     num_clients, rate = 4, 0.1
     job = FitJob(
         network=NetworkSpec(factory="drlctl.runtime.models.networks.compact:compact_mlp"),
@@ -67,9 +77,12 @@ def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
         decoded = server.decode(Decode(contribution=done.contribution, payload=done.payload))
         assert decoded.update is not None
         sent.append(decoded.update)
+
     expected = weights[: server.num_trained] - rate * whole_gradient(job)
     for places in itertools.combinations(range(num_clients), num_clients - tolerated):
-        task = Aggregate(weights=weights, updates=tuple(sent[place] for place in places), code_rows=places)
+        task = Aggregate(
+            weights=weights, updates=tuple(sent[place] for place in places), code_rows=places
+        )
         found = server.aggregate(task).weights
         assert found is not None
         np.testing.assert_allclose(found[: len(expected)], expected, rtol=0, atol=1e-6)
@@ -82,14 +95,19 @@ def whole_gradient(job: FitJob) -> np.ndarray:
     parts = [data.part(client) for client in range(job.data.num_clients)]
     inputs = torch.tensor(np.concatenate([part.array[:, 0] for part in parts]))
     network.train()
-    torch.autograd.backward(compute_loss(network, inputs, torch.tensor(np.concatenate([part.labels for part in parts]))))
+    torch.autograd.backward(
+        compute_loss(network, inputs, torch.tensor(np.concatenate([part.labels for part in parts])))
+    )
     return flat.read_gradients(network)
 
 
 def trainer(job: FitJob, client: int) -> ClientTrainer | ServerTrainer:
     """The trainer of a client, or of the server for -1."""
     role = "root" if client < 0 else "client"
-    made = make_trainer(make_prepare(job=job, role=role, node=f"{role}-{client}", client=client, slowdown=1.0), lambda *_: None)
+    made = make_trainer(
+        make_prepare(job=job, role=role, node=f"{role}-{client}", client=client, slowdown=1.0),
+        lambda *_: None,
+    )
     assert isinstance(made, ClientTrainer | ServerTrainer)
     return made
 

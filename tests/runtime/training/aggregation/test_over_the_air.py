@@ -20,7 +20,9 @@ def make_updates(num_clients: int = 8) -> list[Update]:
     """Random updates of clients with different numbers of examples."""
     values = np.random.default_rng(3).standard_normal((num_clients, SIZE)).astype(np.float32)
     return [
-        Update(header=UpdateHeader(client=f"c{client}", round=1, num_examples=10 + client), delta=value)
+        Update(
+            header=UpdateHeader(client=f"c{client}", round=1, num_examples=10 + client), delta=value
+        )
         for client, value in enumerate(values)
     ]
 
@@ -29,7 +31,9 @@ def error(snr_db: float) -> float:
     """Mean squared distance from the mean of the clients that sent, for the same channels."""
     updates = make_updates()
     _, sends = fade(len(updates), np.random.default_rng(1))
-    expected = weighted_mean([update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent])
+    expected = weighted_mean(
+        [update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent]
+    )
     total, cost = receive(updates, AirSpec(snr_db=snr_db), np.random.default_rng(1), SIZE)
     assert cost.num_silent == (~sends).sum()
     return float(np.square(total.delta - expected).mean())
@@ -43,7 +47,10 @@ def test_noise_follows_the_signal_to_noise_ratio() -> None:
 
 def test_running_statistics_have_no_noise() -> None:
     """Only values with gradients are analog."""
-    updates = [msgspec.structs.replace(update, delta=np.ones(SIZE, np.float32)) for update in make_updates()]
+    updates = [
+        msgspec.structs.replace(update, delta=np.ones(SIZE, np.float32))
+        for update in make_updates()
+    ]
     total, _ = receive(updates, AirSpec(snr_db=0.0), np.random.default_rng(1), SIZE - 5)
     np.testing.assert_allclose(total.delta[-5:], 1.0, rtol=1e-6)
     assert np.abs(total.delta[:-5] - 1.0).max() > 1e-3
@@ -51,7 +58,10 @@ def test_running_statistics_have_no_noise() -> None:
 
 def test_the_time_of_a_round_does_not_grow_with_the_clients() -> None:
     """Over the air it stays the same; ordinary uploads take turns."""
-    few, many = (compute_upload_cost(AirSpec(), SIZE, np.ones(count), np.ones(count, bool)) for count in (2, 20))
+    few, many = (
+        compute_upload_cost(AirSpec(), SIZE, np.ones(count), np.ones(count, bool))
+        for count in (2, 20)
+    )
     assert few.upload_s == many.upload_s == SIZE / 2e6
     assert many.ordinary_s == pytest.approx(10 * few.ordinary_s)
 

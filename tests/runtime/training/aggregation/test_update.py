@@ -20,7 +20,9 @@ def test_defects_are_told_apart() -> None:
 
 def test_headers_survive_the_wire_and_refuse_nonsense() -> None:
     """Encoding as MessagePack is lossless; a client without examples is refused."""
-    header = UpdateHeader(client="c", round=3, num_examples=10, num_local_steps=5, metrics={"loss": 0.5})
+    header = UpdateHeader(
+        client="c", round=3, num_examples=10, num_local_steps=5, metrics={"loss": 0.5}
+    )
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(header), type=UpdateHeader) == header
     for bad in ({"num_examples": 0}, {"round": -1}, {"client": ""}, {"num_local_steps": -1}):
         with pytest.raises(msgspec.ValidationError):
@@ -37,8 +39,10 @@ def test_headers_survive_the_wire_and_refuse_nonsense() -> None:
         ((100, 250, 50, 120), (100, 250, 50, 120)),
     ],
 )
-def test_the_weight_of_a_client_is_limited(claims: tuple[int, ...], credible: tuple[int, ...]) -> None:
-    """Whatever number of examples it claims.  The weights of others do not change."""
+def test_the_weight_of_a_client_is_limited(
+    claims: tuple[int, ...], credible: tuple[int, ...]
+) -> None:
+    """Whatever number of examples it claims. The weights of others do not change."""
     assert tuple(cap_claimed_examples(dict(enumerate(map(int, claims))), 3).values()) == credible  # type: ignore[arg-type]
 
 

@@ -26,31 +26,52 @@ def pooled(job: FitJob) -> Examples:
     """The examples of all clients, in their order."""
     data = load_job_data(job)
     parts = [data.part(client) for client in range(job.data.num_clients)]
-    return Examples(images=np.concatenate([p.images for p in parts]), labels=np.concatenate([p.labels for p in parts]))
+    return Examples(
+        images=np.concatenate([p.images for p in parts]),
+        labels=np.concatenate([p.labels for p in parts]),
+    )
 
 
 def alone(job: FitJob) -> np.ndarray:
-    """Weights float32 [P] after the same number of steps with a whole round's batch on all examples."""
+    """Weights float32 [P] after the same number of steps with a whole round's batch on all
+    examples.
+    """
     network = make_job_network(job)
-    spec = msgspec.structs.replace(job.local, batch_size=job.local.batch_size * job.data.num_clients)
+    spec = msgspec.structs.replace(
+        job.local, batch_size=job.local.batch_size * job.data.num_clients
+    )
     LocalTrainer(network, pooled(job), spec).run(flat.to_vector(network), job.rounds * job.tau.tau)
     return flat.to_vector(network)
 
 
 def uploads(nodes: Wires) -> list[int]:
     """First indices of the chunks that reached the server, from its only client."""
-    at_cloud = [sent for *ends, sent in nodes.delivered if "cloud" in ends and isinstance(sent, Wanted | Upload)]
-    return [asked.first for asked, sent in itertools.pairwise(at_cloud) if isinstance(asked, Wanted) and isinstance(sent, Upload)]
+    at_cloud = [
+        sent
+        for *ends, sent in nodes.delivered
+        if "cloud" in ends and isinstance(sent, Wanted | Upload)
+    ]
+    return [
+        asked.first
+        for asked, sent in itertools.pairwise(at_cloud)
+        if isinstance(asked, Wanted) and isinstance(sent, Upload)
+    ]
 
 
 def test_the_root_learns_from_everybodys_examples() -> None:
-    """The weights equal those of one trainer with all examples, and the first record counts the uploaded bytes."""
+    """The weights equal those of one trainer with all examples, and the first record counts the
+    uploaded bytes.
+    """
     job = make_job("centralised", num_clients=2)
     with wires(job) as nodes:
         report = nodes.run()
         np.testing.assert_allclose(nodes.weights, alone(job), atol=1e-6)
+
     examples = pooled(job)
-    assert [record.raw_bytes for record in report.records] == [examples.images.nbytes + examples.labels.nbytes, 0]
+    assert [record.raw_bytes for record in report.records] == [
+        examples.images.nbytes + examples.labels.nbytes,
+        0,
+    ]
     assert report.records[0].up_bytes[0] > report.records[0].raw_bytes
     assert report.records[0].clients == ("device-0", "device-1")
 
@@ -73,8 +94,13 @@ def test_only_what_has_not_arrived_is_sent_again() -> None:
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-def test_a_root_that_dies_during_the_upload_goes_on_where_it_was(tmp_path: Path, keeps: bool) -> None:
-    """The server is killed after the first chunk. With a folder it requests the second one next, without a folder the first."""
+def test_a_root_that_dies_during_the_upload_goes_on_where_it_was(
+    tmp_path: Path, keeps: bool
+) -> None:
+    """The server is killed after the first chunk.
+
+    With a folder it requests the second one next, without a folder the first.
+    """
     job = make_job("centralised", folder=str(tmp_path) if keeps else "")
     with wires(job) as nodes:
         nodes.run(lambda nodes: len(uploads(nodes)) == 1)
@@ -94,7 +120,10 @@ def test_a_client_that_dies_during_the_upload_goes_on_where_it_was() -> None:
 
 
 def test_a_job_goes_on_where_it_was_left(tmp_path: Path) -> None:
-    """All nodes restart after the first of two rounds. Examples are not uploaded again, and velocities are restored."""
+    """All nodes restart after the first of two rounds.
+
+    Examples are not uploaded again, and velocities are restored.
+    """
     job = make_job("centralised", folder=str(tmp_path))
     with wires(msgspec.structs.replace(job, rounds=1)) as nodes:
         nodes.run()
@@ -112,7 +141,9 @@ def test_a_client_that_keeps_changing_its_examples_does_not_postpone_training() 
             message = msgspec.structs.replace(message, num_examples=10_000 + int(nodes.at_s))
         return [list(map(bytes, seal(message, payload)))]
 
-    with wires(make_job("centralised", 2, join_deadline_s=5.0, round_deadline_s=5.0, step_deadline_s=1.0)) as nodes:
+    with wires(
+        make_job("centralised", 2, join_deadline_s=5.0, round_deadline_s=5.0, step_deadline_s=1.0)
+    ) as nodes:
         nodes.tamper = tamper
         report = nodes.run(lambda _: nodes.at_s > 20)
     assert [record.clients for record in report.records] == 2 * [("device-0",)]

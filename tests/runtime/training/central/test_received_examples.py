@@ -29,8 +29,12 @@ def empty(folder: Path | None = None) -> ReceivedExamples:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 10)), max_size=30))
-def test_whatever_the_order_there_is_no_gap_and_nothing_twice(offered: list[tuple[int, int]]) -> None:
-    """With any order, overlap and repetition, the store has the first examples without gaps, and counts each once."""
+def test_whatever_the_order_there_is_no_gap_and_nothing_twice(
+    offered: list[tuple[int, int]],
+) -> None:
+    """With any order, overlap and repetition, the store has the first examples without gaps, and
+    counts each once.
+    """
     received, num_bytes = empty(), 0
     for first, size in offered:
         num_bytes += received.add("a", first, 10, segment(first, min(10, first + size)))
@@ -42,11 +46,15 @@ def test_whatever_the_order_there_is_no_gap_and_nothing_twice(offered: list[tupl
 
 @pytest.mark.parametrize("client", ["a", "../a", "..", "."])
 def test_a_restart_finds_the_examples_again(tmp_path: Path, client: str) -> None:
-    """All chunks before the first damaged one are loaded. No client name gives a path outside the folder."""
+    """All chunks before the first damaged one are loaded.
+
+    No client name gives a path outside the folder.
+    """
     folder = tmp_path / "job"
     received = empty(folder)
     for first, stop in [(0, 4), (4, 8), (8, 10)]:
         received.add(client, first, 10, segment(first, stop))
+
     assert empty(folder).count_all_held() == {client: Held(num=10, total=10)}
     assert [path.name for path in tmp_path.iterdir()] == ["job"]
     (torn,) = folder.glob("*/4.*")

@@ -14,7 +14,10 @@ WEIGHTS_S = 6.0
 
 
 def slow_links(cluster: Cluster) -> Counter[str]:
-    """Weights take 6 s to each device, one copy after the other. Returns the number of copies sent to each."""
+    """Weights take 6 s to each device, one copy after the other.
+
+    Returns the number of copies sent to each.
+    """
     copies: Counter[str] = Counter()
     free_at_s: dict[str, float] = {}
 
@@ -31,7 +34,9 @@ def slow_links(cluster: Cluster) -> Counter[str]:
 
 
 def test_slow_links_are_not_filled_with_copies() -> None:
-    """In six rounds with transfers of 6 s, copies are sent mainly in the first, before the delay is known."""
+    """In six rounds with transfers of 6 s, copies are sent mainly in the first, before the delay is
+    known.
+    """
     cluster = flat_cluster(job(rounds=6, round_deadline_s=100.0))
     copies = slow_links(cluster)
     cluster.start()
@@ -39,7 +44,9 @@ def test_slow_links_are_not_filled_with_copies() -> None:
     assert report.phase == "done"
     assert all(record.clients == ("device-0", "device-1") for record in report.records)
     assert all(6 <= count <= 9 for count in copies.values())
-    assert [record.down_bytes[0] for record in report.records[2:]] == 4 * [min(record.down_bytes[0] for record in report.records)]
+    assert [record.down_bytes[0] for record in report.records[2:]] == 4 * [
+        min(record.down_bytes[0] for record in report.records)
+    ]
 
 
 @pytest.mark.slow
@@ -74,10 +81,22 @@ def test_a_client_that_trains_or_uploads_for_long_gets_no_copy() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("changes", [{"secure_aggregation": True}, {"stragglers": StragglerSpec(rule="backup")}])
-def test_quick_calls_between_the_weights_do_not_reset_their_backoff(changes: dict[str, object]) -> None:
+@pytest.mark.parametrize(
+    "changes", [{"secure_aggregation": True}, {"stragglers": StragglerSpec(rule="backup")}]
+)
+def test_quick_calls_between_the_weights_do_not_reset_their_backoff(
+    changes: dict[str, object],
+) -> None:
     """They carry keys, or ask for the update of device-1, which has gone."""
-    cluster = flat_cluster(job(data=DataSpec(num_clients=4), rounds=4, round_deadline_s=100.0, step_deadline_s=1.0, **changes))
+    cluster = flat_cluster(
+        job(
+            data=DataSpec(num_clients=4),
+            rounds=4,
+            round_deadline_s=100.0,
+            step_deadline_s=1.0,
+            **changes,
+        )
+    )
     copies = Counter[int]()
 
     def link_s(source: str, target: str, frames: list[bytes | memoryview]) -> float:

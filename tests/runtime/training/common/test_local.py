@@ -21,7 +21,9 @@ def small_network(seed: int = 0) -> nn.Sequential:
     """Linear layers with batch normalisation and dropout."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        return nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Dropout(0.2), nn.Linear(8, 3))
+        return nn.Sequential(
+            nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Dropout(0.2), nn.Linear(8, 3)
+        )
 
 
 def plain_network() -> nn.Sequential:
@@ -53,14 +55,20 @@ def test_timing_a_step_takes_time_and_leaves_no_trace() -> None:
 
 def test_one_client_aggregating_each_step_is_ordinary_sgd() -> None:
     """torch's momentum SGD on the same batches has the same weights after every step."""
-    examples, spec = drawn_examples(), LocalSpec(learning_rate=0.1, momentum=0.9, batch_size=8, seed=5)
+    examples, spec = (
+        drawn_examples(),
+        LocalSpec(learning_rate=0.1, momentum=0.9, batch_size=8, seed=5),
+    )
     trainer, reference = LocalTrainer(plain_network(), examples, spec), plain_network()
     weights = flat.to_vector(reference)
     optimiser = torch.optim.SGD(reference.parameters(), lr=0.1, momentum=0.9)
     for step in range(20):
         weights = weights + trainer.run(weights, 1).update
         index = torch.from_numpy(draw_minibatch(50, 8, 5, step))
-        loss = functional.cross_entropy(reference(torch.tensor(examples.images[:, 0])[index]), torch.tensor(examples.labels)[index])
+        loss = functional.cross_entropy(
+            reference(torch.tensor(examples.images[:, 0])[index]),
+            torch.tensor(examples.labels)[index],
+        )
         optimiser.zero_grad()
         torch.autograd.backward(loss)
         optimiser.step()
@@ -68,12 +76,15 @@ def test_one_client_aggregating_each_step_is_ordinary_sgd() -> None:
 
 
 def test_a_restart_changes_nothing() -> None:
-    """A new network restored from a checkpoint continues bit-identically, including velocity, order, dropout and statistics."""
+    """A new network restored from a checkpoint continues bit-identically, including velocity,
+    order, dropout and statistics.
+    """
     spec = LocalSpec(learning_rate=0.05, momentum=0.9, batch_size=8, seed=1)
     whole, first = (LocalTrainer(small_network(), drawn_examples(), spec) for _ in range(2))
     start = flat.to_vector(small_network())
     for trainer in (whole, first):
         trainer.run(start, 9)
+
     restored = LocalTrainer(small_network(seed=7), drawn_examples(), spec)
     restored.load(first.save())
     expected, got = (trainer.run(start, 9, compare=True) for trainer in (whole, restored))
@@ -89,12 +100,16 @@ def test_the_caller_keeps_its_generator() -> None:
     torch.manual_seed(3)
     expected = torch.rand(1)
     torch.manual_seed(3)
-    LocalTrainer(small_network(), drawn_examples(), LocalSpec()).run(flat.to_vector(small_network()), 2)
+    LocalTrainer(small_network(), drawn_examples(), LocalSpec()).run(
+        flat.to_vector(small_network()), 2
+    )
     assert torch.rand(1) == expected
 
 
 def test_statistics_by_hand() -> None:
-    """rho and beta of the second round match the differences of loss and gradient on the next minibatch."""
+    """rho and beta of the second round match the differences of loss and gradient on the next
+    minibatch.
+    """
     spec, examples = LocalSpec(learning_rate=0.5, batch_size=50), drawn_examples()
     trainer, start = LocalTrainer(plain_network(), examples, spec), flat.to_vector(plain_network())
     own = start + trainer.run(start, 3).update
@@ -103,20 +118,31 @@ def test_statistics_by_hand() -> None:
     for weights in (own, start):
         flat.from_vector(network, weights)
         network.zero_grad()
-        loss = functional.cross_entropy(network(torch.tensor(examples.images[:, 0])), torch.tensor(examples.labels))
+        loss = functional.cross_entropy(
+            network(torch.tensor(examples.images[:, 0])), torch.tensor(examples.labels)
+        )
         torch.autograd.backward(loss)
         losses.append(loss.item())
         gradients.append(flat.read_gradients(network).copy())
+
     distance = np.linalg.norm(own - start)
     assert statistics is not None
     assert statistics.rho == pytest.approx(abs(losses[0] - losses[1]) / distance, rel=1e-3)
-    assert statistics.beta == pytest.approx(np.linalg.norm(gradients[0] - gradients[1]) / distance, rel=1e-3)
+    assert statistics.beta == pytest.approx(
+        np.linalg.norm(gradients[0] - gradients[1]) / distance, rel=1e-3
+    )
     np.testing.assert_allclose(statistics.global_gradient, gradients[1], atol=1e-6)
 
 
 def test_comparing_takes_one_gradient_more_and_changes_nothing() -> None:
-    """The first round has nothing to compare. Later updates, running statistics and the order of examples are bit-identical."""
-    spec, kinds = LocalSpec(learning_rate=0.1, momentum=0.9, proximal=0.1, batch_size=8, seed=5), list[str]()
+    """The first round has nothing to compare.
+
+    Later updates, running statistics and the order of examples are bit-identical.
+    """
+    spec, kinds = (
+        LocalSpec(learning_rate=0.1, momentum=0.9, proximal=0.1, batch_size=8, seed=5),
+        list[str](),
+    )
     compared, plain = (LocalTrainer(small_network(), drawn_examples(), spec) for _ in range(2))
     weights = flat.to_vector(small_network())
     for _ in range(3):
@@ -124,6 +150,7 @@ def test_comparing_takes_one_gradient_more_and_changes_nothing() -> None:
         np.testing.assert_array_equal(got.update, expected.update)
         assert got.loss == expected.loss
         assert expected.statistics is None
+
     assert got.statistics is not None
     assert kinds == [STEP] * 4 + 2 * [GRADIENT, *[STEP] * 4]
 
@@ -134,14 +161,22 @@ def test_the_proximal_term_keeps_a_client_near() -> None:
     exit_paths = []
     for proximal in (0.0, 1.0, 5.0):
         spec = LocalSpec(learning_rate=0.1, proximal=proximal)
-        exit_paths.append(np.linalg.norm(LocalTrainer(plain_network(), drawn_examples(), spec).run(start, 30).update))
+        exit_paths.append(
+            np.linalg.norm(
+                LocalTrainer(plain_network(), drawn_examples(), spec).run(start, 30).update
+            )
+        )
     assert exit_paths[0] > exit_paths[1] > exit_paths[2]
 
 
 def test_clipping_bounds_a_step() -> None:
     """No step is longer than the learning rate times the maximum norm."""
     spec = LocalSpec(learning_rate=1.0, max_gradient_norm=1e-3)
-    update = LocalTrainer(plain_network(), drawn_examples(), spec).run(flat.to_vector(plain_network()), 1).update
+    update = (
+        LocalTrainer(plain_network(), drawn_examples(), spec)
+        .run(flat.to_vector(plain_network()), 1)
+        .update
+    )
     assert np.linalg.norm(update) == pytest.approx(1e-3, rel=1e-2)
 
 
@@ -172,7 +207,10 @@ def test_the_vector_holds_running_statistics_and_no_counts() -> None:
 
 def test_minibatches_cover_an_epoch_once() -> None:
     """Each epoch has its own order. Small clients use all examples in every step."""
-    epochs = [np.concatenate([draw_minibatch(12, 4, 0, step) for step in range(start, start + 3)]) for start in (0, 3)]
+    epochs = [
+        np.concatenate([draw_minibatch(12, 4, 0, step) for step in range(start, start + 3)])
+        for start in (0, 3)
+    ]
     assert all(sorted(epoch) == list(range(12)) for epoch in epochs)
     assert list(epochs[0]) != list(epochs[1])
     assert sorted(draw_minibatch(3, 8, 0, 17)) == [0, 1, 2]
@@ -183,23 +221,37 @@ def test_what_is_not_of_this_model_is_refused() -> None:
     trainer = LocalTrainer(plain_network(), drawn_examples(), LocalSpec())
     with pytest.raises(InvalidTensor):
         trainer.run(np.zeros(3, np.float32), 1)
+
     with pytest.raises(InvalidTensor):
         trainer.run(flat.to_vector(plain_network()) * np.float32(np.nan), 1)
     with pytest.raises(InvalidConfig):
         trainer.run(flat.to_vector(plain_network()), 0)
-    for data in (b"", b"garbage" * 9, LocalTrainer(small_network(), drawn_examples(), LocalSpec()).save()):
+
+    for data in (
+        b"",
+        b"garbage" * 9,
+        LocalTrainer(small_network(), drawn_examples(), LocalSpec()).save(),
+    ):
         with pytest.raises(InvalidCheckpoint):
             trainer.load(data)
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf, 3e38])
 def test_weights_that_went_astray_are_not_compared(value: float) -> None:
-    """A diverged client sends no estimates instead of NaN. Its next update, from new global weights, is finite."""
+    """A diverged client sends no estimates instead of NaN.
+
+    Its next update, from new global weights, is finite.
+    """
     network = plain_network()
-    trainer, start = LocalTrainer(network, drawn_examples(), LocalSpec(learning_rate=0.05)), flat.to_vector(network)
+    trainer, start = (
+        LocalTrainer(network, drawn_examples(), LocalSpec(learning_rate=0.05)),
+        flat.to_vector(network),
+    )
     trainer.run(start, 1)
     with torch.no_grad():
-        list(network.parameters())[-2].fill_(value)  # the last layer's; 3e38 is a weight, and its outputs are none
+        # The last layer's; 3e38 is a weight, and its outputs are none.
+        list(network.parameters())[-2].fill_(value)
+
     result = trainer.run(start, 1, compare=True)
     assert np.isfinite(result.update).all()
     assert result.statistics is None

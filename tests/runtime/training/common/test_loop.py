@@ -17,7 +17,9 @@ from drlctl.runtime.transport.frames import check_sizes, seal
 from tests.runtime.training.cluster import flat_cluster, job
 
 
-def record(number: int, names: tuple[str, ...] = ("a", "b"), accuracy: float | None = None) -> RoundRecord:
+def record(
+    number: int, names: tuple[str, ...] = ("a", "b"), accuracy: float | None = None
+) -> RoundRecord:
     """The record of a round with all clients."""
     return RoundRecord(
         round=number, tau=1, at_s=2.0 * number, clients=names, loss=1.0, accuracy=accuracy, compute_s=1.0, transfer_s=0.5, waiting_s=0.1
@@ -28,7 +30,9 @@ def run_failing(kind: type, fails: list[bool], **changes: object) -> FitReport:
     """A job whose server fails in the tasks of this kind, as the list says."""
     cluster = flat_cluster(job(**changes))
     compute = cluster.nodes["cloud"].compute
-    cluster.nodes["cloud"].compute = lambda task: TrainingResult(error="full") if isinstance(task, kind) and fails.pop(0) else compute(task)
+    cluster.nodes["cloud"].compute = lambda task: (
+        TrainingResult(error="full") if isinstance(task, kind) and fails.pop(0) else compute(task)
+    )
     cluster.start()
     return cluster.run()
 
@@ -41,7 +45,10 @@ def test_a_job_that_cannot_be_saved_finishes_and_says_so() -> None:
 def test_failures_count_in_a_row() -> None:
     report = run_failing(Aggregate, [True, False, True, False, True, True], max_failed_rounds=2)
     assert [record.left_out for record in report.records] == [{"attempt 1": "full"}] * 2
-    assert (report.phase, report.message) == ("failed", "2 rounds failed in a row, the last one: full")
+    assert (report.phase, report.message) == (
+        "failed",
+        "2 rounds failed in a row, the last one: full",
+    )
 
 
 def test_time_between_two_starts_is_left_out(tmp_path: Path) -> None:
@@ -55,10 +62,16 @@ def test_time_between_two_starts_is_left_out(tmp_path: Path) -> None:
 
 def test_a_job_that_has_spent_its_budget_stays_finished(tmp_path: Path) -> None:
     for has_trained in (True, False):
-        cluster = flat_cluster(job(rounds=99, tau=TauSpec(rule="adaptive", budget_s=1.0), folder=str(tmp_path)))
+        cluster = flat_cluster(
+            job(rounds=99, tau=TauSpec(rule="adaptive", budget_s=1.0), folder=str(tmp_path))
+        )
         cluster.start()
         report = cluster.run()
-        assert (report.phase, report.records[-1].tau_by, bool(cluster.trajectory)) == ("done", "adaptive", has_trained)
+        assert (report.phase, report.records[-1].tau_by, bool(cluster.trajectory)) == (
+            "done",
+            "adaptive",
+            has_trained,
+        )
         assert report.round < 10
 
 

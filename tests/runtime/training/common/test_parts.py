@@ -9,25 +9,47 @@ from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Received, Send
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec, Weights
-from drlctl.runtime.training.common.parts import MAX_WEIGHTS_BYTES, PART_BYTES, STALLED_S, WINDOW_PARTS, Parts, pack_weights
+from drlctl.runtime.training.common.parts import (
+    MAX_WEIGHTS_BYTES,
+    PART_BYTES,
+    STALLED_S,
+    WINDOW_PARTS,
+    Parts,
+    pack_weights,
+)
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.frames import unseal
 
-LARGE = [np.arange(700_001, dtype=np.float32), np.zeros(0, np.float32), np.arange(7, dtype=np.uint8)]
+LARGE = [
+    np.arange(700_001, dtype=np.float32),
+    np.zeros(0, np.float32),
+    np.arange(7, dtype=np.uint8),
+]
 
 
 def weights(tensors: list[np.ndarray], transfer: int = 1) -> Send:
-    return Send(target="up", message=Weights(request_id=transfer, job="j"), payload=pack_weights(tensors))
+    return Send(
+        target="up", message=Weights(request_id=transfer, job="j"), payload=pack_weights(tensors)
+    )
 
 
 def arrived(send: Send) -> Received:
     """As the other side reads it, with the checks of a socket."""
     message, payload = unseal(send.frames)
-    return Received(source="down" if send.target == "up" else "up", message=message, payload=payload, num_bytes=1, at_s=0.0)
+    return Received(
+        source="down" if send.target == "up" else "up",
+        message=message,
+        payload=payload,
+        num_bytes=1,
+        at_s=0.0,
+    )
 
 
 def carry(sender: Parts, receiver: Parts, sends: list[Send]) -> list[Received]:
-    """The whole messages that arrive. Those without tensors overtake the others, as on an emulated link."""
+    """The whole messages that arrive.
+
+    Those without tensors overtake the others, as on an emulated link.
+    """
     way = deque(sends)
     whole = []
     while way:
@@ -36,7 +58,9 @@ def carry(sender: Parts, receiver: Parts, sends: list[Send]) -> list[Received]:
         way.remove(send)
         event = arrived(send)
         if isinstance(event.message, TensorPart | PartTaken):
-            way += (receiver if isinstance(event.message, TensorPart) else sender).on_part(event, event.message)
+            way += (receiver if isinstance(event.message, TensorPart) else sender).on_part(
+                event, event.message
+            )
         else:
             whole.append(receiver.complete(event))
     return whole
@@ -48,7 +72,11 @@ def test_100_megabytes_arrive_and_so_does_the_message_behind_them() -> None:
     sends = [*sender.send(weights(first), 0.0), *sender.send(weights(LARGE, 2), 0.0)]
     assert sum(send.num_bytes for send in sends) < (WINDOW_PARTS + 1) * PART_BYTES
     for event, tensors in zip(carry(sender, receiver, sends), (first, LARGE), strict=True):
-        assert all(np.array_equal(got, sent) for got, sent in zip(unpack(event.payload).tensors, tensors, strict=True))
+        assert all(
+            np.array_equal(got, sent)
+            for got, sent in zip(unpack(event.payload).tensors, tensors, strict=True)
+        )
+
     assert not sender.is_busy
     assert not receiver.is_busy
 
@@ -71,9 +99,18 @@ def test_a_transfer_with_a_lost_part_delivers_nothing_and_gives_way_to_the_next(
 
 def test_parts_of_other_sizes_than_announced_are_dropped() -> None:
     first = Parts("j").send(weights(LARGE), 0.0)[0]
-    huge = TensorPart(job="j", transfer=1, number=0, tensors=(TensorSpec(shape=(MAX_WEIGHTS_BYTES,), dtype="float32"),))
+    huge = TensorPart(
+        job="j",
+        transfer=1,
+        number=0,
+        tensors=(TensorSpec(shape=(MAX_WEIGHTS_BYTES,), dtype="float32"),),
+    )
     impossible = replace(huge, tensors=(TensorSpec(shape=(0, 1 << 62), dtype="float32"),))
-    for send in (replace(first, message=huge), replace(first, message=impossible), replace(first, payload=pack_weights(LARGE[2:]))):
+    for send in (
+        replace(first, message=huge),
+        replace(first, message=impossible),
+        replace(first, payload=pack_weights(LARGE[2:])),
+    ):
         event = arrived(send)
         assert isinstance(event.message, TensorPart)
         assert not Parts("j").on_part(event, event.message)

@@ -61,7 +61,9 @@ def run(
         if isinstance(task, LocalSteps) and shows_progress:
             steps = StepsTaken(number=task.number, round=task.order.round, num_steps=0)
             for at_s in np.arange(cluster.now_s, min(free_at_s, until_s), 5.0):
-                cluster.at(at_s, lambda: cluster.perform(node, node.part.on_done(steps, cluster.now_s)))
+                cluster.at(
+                    at_s, lambda: cluster.perform(node, node.part.on_done(steps, cluster.now_s))
+                )
         return cluster.at(max(free_at_s, cluster.now_s), lambda: train(node, task))
 
     cluster._train = train_late

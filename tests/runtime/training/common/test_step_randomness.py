@@ -1,4 +1,6 @@
-"""Random numbers of a training step depend only on seed and step, and the caller's generator is unchanged."""
+"""Random numbers of a training step depend only on seed and step, and the caller's generator is
+unchanged.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,11 @@ from drlctl.runtime.transport.codecs.raw import Affine, AsIs, Sparse, TensorHead
 VECTORS = arrays(np.float32, st.integers(0, 700), elements=st.floats(-1e6, 1e6, width=32))
 HEADERS = st.builds(
     TensorHeader,
-    parameters=st.one_of(st.just(AsIs()), st.just(Affine(scale=1.0, zero_point=0)), st.builds(Sparse, num_kept=st.integers(0, 2**62))),
+    parameters=st.one_of(
+        st.just(AsIs()),
+        st.just(Affine(scale=1.0, zero_point=0)),
+        st.builds(Sparse, num_kept=st.integers(0, 2**62)),
+    ),
     compressed=st.booleans(),
 )
 by_name = pytest.mark.parametrize("name", COMPRESSORS)
@@ -33,11 +37,17 @@ def drawn(size: int, seed: int = 0) -> np.ndarray:
 @settings(max_examples=15)
 @given(vector=VECTORS, seed=st.integers(0, 99))
 def test_it_reads_what_it_wrote(name: str, vector: np.ndarray, seed: int) -> None:
-    """Decoding gives finite float32 of the same length, from no more bytes than plain float32 plus a scale."""
+    """Decoding gives finite float32 of the same length, from no more bytes than plain float32 plus
+    a scale.
+    """
     compressor = COMPRESSORS[name]
-    compressed, state = compressor.compress(vector, compressor.start(vector.size), np.random.default_rng(seed))
+    compressed, state = compressor.compress(
+        vector, compressor.start(vector.size), np.random.default_rng(seed)
+    )
     header = msgspec.msgpack.decode(msgspec.msgpack.encode(compressed.header), type=TensorHeader)
-    read = compressor.decompress(CompressedUpdate(header=header, frames=compressed.frames), vector.size)
+    read = compressor.decompress(
+        CompressedUpdate(header=header, frames=compressed.frames), vector.size
+    )
     assert read.shape == vector.shape
     assert read.dtype == np.float32
     assert np.isfinite(read).all()
@@ -75,16 +85,22 @@ def test_a_saved_state_goes_on_as_the_original(name: str) -> None:
 @settings(max_examples=25)
 @given(data=st.data(), size=st.integers(0, 300))
 def test_garbage_is_refused_or_read_never_worse(name: str, data: st.DataObject, size: int) -> None:
-    """Arbitrary frames and headers raise MalformedMessage or give a finite vector of the right length."""
+    """Arbitrary frames and headers raise MalformedMessage or give a finite vector of the right
+    length.
+    """
     compressor = COMPRESSORS[name]
     honest, _ = compressor.compress(drawn(size), compressor.start(size), np.random.default_rng(0))
-    frames = tuple(data.draw(st.one_of(st.just(bytes(frame)), st.binary(max_size=len(frame) + 2))) for frame in honest.frames)
+    frames = tuple(
+        data.draw(st.one_of(st.just(bytes(frame)), st.binary(max_size=len(frame) + 2)))
+        for frame in honest.frames
+    )
     frames = data.draw(st.sampled_from([frames, frames[:-1], (*frames, b"")]))
     header = data.draw(st.one_of(st.just(honest.header), HEADERS))
     try:
         read = compressor.decompress(CompressedUpdate(header=header, frames=frames), size)
     except MalformedMessage:
         return
+
     assert read.shape == (size,)
     assert np.isfinite(read).all()
 
@@ -92,7 +108,13 @@ def test_garbage_is_refused_or_read_never_worse(name: str, data: st.DataObject, 
 @pytest.mark.slow
 @by_name
 @pytest.mark.parametrize(
-    "bad", [np.array([1, np.nan], np.float32), np.array([1, np.inf], np.float32), np.ones(2), np.ones((1, 2), np.float32)]
+    "bad",
+    [
+        np.array([1, np.nan], np.float32),
+        np.array([1, np.inf], np.float32),
+        np.ones(2),
+        np.ones((1, 2), np.float32),
+    ],
 )
 def test_only_finite_float32_vectors_are_written(name: str, bad: np.ndarray) -> None:
     with pytest.raises(InvalidTensor):

@@ -9,7 +9,11 @@ from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.training.compress import COMPRESSORS, find_compressor
-from drlctl.runtime.training.compress.dgc import FINAL_DENSITY, WARM_UP_DENSITIES, DeepGradientCompression
+from drlctl.runtime.training.compress.dgc import (
+    FINAL_DENSITY,
+    WARM_UP_DENSITIES,
+    DeepGradientCompression,
+)
 from drlctl.runtime.training.compress.interface import load_state, save_state
 from drlctl.runtime.training.compress.quantisers import Qsgd
 
@@ -34,7 +38,9 @@ def test_error_feedback_brings_sgd_to_the_minimum_where_plain_sign_stays_away() 
     compressor, target = COMPRESSORS["sign+ef"], np.linspace(-3, 0.5, 50, dtype=np.float32)
     state, x = compressor.start(50), np.zeros(50, np.float32)
     for step in range(600):
-        compressed, state = compressor.compress((x - target) * np.float32(0.1), state, np.random.default_rng(step))
+        compressed, state = compressor.compress(
+            (x - target) * np.float32(0.1), state, np.random.default_rng(step)
+        )
         x = x - compressor.decompress(compressed, 50)
     assert np.abs(x - target).max() < 0.01
 
@@ -59,7 +65,9 @@ def test_dgc_by_hand() -> None:
 def test_dgc_of_density_one_is_momentum_sgd_without_its_memory() -> None:
     """If everything is sent, masking clears all of u and v."""
     compressor = DeepGradientCompression(momentum=0.9, warm_up=(), density=1.0)
-    compressed, state = compressor.compress(np.array([1, -2], np.float32), compressor.start(2), np.random.default_rng(0))
+    compressed, state = compressor.compress(
+        np.array([1, -2], np.float32), compressor.start(2), np.random.default_rng(0)
+    )
     assert compressor.decompress(compressed, 2).tolist() == [1, -2]
     assert not state.residual.any()
     assert not state.momentum.any()
@@ -79,20 +87,27 @@ def test_warm_up_sends_less_and_less() -> None:
     ]
     state, rng, sizes = compressor.start(100_000), np.random.default_rng(0), []
     for _ in range(10):
-        compressed, state = compressor.compress(rng.normal(size=100_000).astype(np.float32), state, rng)
+        compressed, state = compressor.compress(
+            rng.normal(size=100_000).astype(np.float32), state, rng
+        )
         sizes.append(sum(map(len, compressed.frames)))
+
     assert sizes[::2] == sorted(sizes[::2], reverse=True)
     assert sizes[-1] < 700  # 100 values of four bytes and gaps of two
 
 
-@pytest.mark.parametrize(("num_rounds", "stage"), [(1, 1), (60, 1), (134, 1), (136, 2), (900, 10), (1_000_000, 10)])
+@pytest.mark.parametrize(
+    ("num_rounds", "stage"), [(1, 1), (60, 1), (134, 1), (136, 2), (900, 10), (1_000_000, 10)]
+)
 def test_the_warm_up_is_a_share_of_the_job(num_rounds: int, stage: int) -> None:
     """Four stages of 1/90 of the rounds each, between one and ten rounds, then the final density."""
     for name in ("dgc", "dgc+qsgd8"):
         compressor = find_compressor(name, num_rounds)
         assert isinstance(compressor, DeepGradientCompression)
         densities = [compressor.get_stage(number).density for number in range(4 * stage + 1)]
-        assert densities == [share for share in WARM_UP_DENSITIES for _ in range(stage)] + [FINAL_DENSITY]
+        assert densities == [share for share in WARM_UP_DENSITIES for _ in range(stage)] + [
+            FINAL_DENSITY
+        ]
 
 
 def test_the_error_of_quantised_values_stays_in_the_residual() -> None:
@@ -100,7 +115,9 @@ def test_the_error_of_quantised_values_stays_in_the_residual() -> None:
     compressor = DeepGradientCompression(momentum=0.0, warm_up=(), density=1.0, values=Qsgd(4))
     update = np.random.default_rng(0).normal(size=64).astype(np.float32)
     compressed, state = compressor.compress(update, compressor.start(64), np.random.default_rng(1))
-    np.testing.assert_allclose(compressor.decompress(compressed, 64) + state.residual, update, atol=1e-6)
+    np.testing.assert_allclose(
+        compressor.decompress(compressed, 64) + state.residual, update, atol=1e-6
+    )
     assert state.residual.any()
 
 

@@ -20,7 +20,12 @@ from drlctl.runtime.training.data.labelled import describe_left_out, map_job_lab
 
 CLASSES = ("cat", "dog", "fox")
 SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
-IMAGES = ModelFacts(version="", input=TensorSpec(shape=(1, 3, 4, 4), dtype="uint8"), images={"fit": "stretch"}, scales_pixels=True)
+IMAGES = ModelFacts(
+    version="",
+    input=TensorSpec(shape=(1, 3, 4, 4), dtype="uint8"),
+    images={"fit": "stretch"},
+    scales_pixels=True,
+)
 VECTORS = ModelFacts(version="", input=TensorSpec(shape=(1, 2), dtype="float32"))
 
 
@@ -32,7 +37,9 @@ def paint(folder: Path, classes: tuple[str, ...], count: int) -> Path:
     for name in classes:
         (folder / name).mkdir(parents=True, exist_ok=True)
         for index in range(count):
-            Image.new("RGB", (5 + index, 9), (SHADE[name], index, 0)).save(folder / name / f"{index}.png")
+            Image.new("RGB", (5 + index, 9), (SHADE[name], index, 0)).save(
+                folder / name / f"{index}.png"
+            )
     return folder
 
 
@@ -49,19 +56,33 @@ class Pets:
 
 
 @pytest.mark.parametrize("classes", [("dog",), ("dog", "fox"), CLASSES])
-def test_a_class_has_the_number_of_the_job_and_every_image_is_used(tmp_path: Path, classes: tuple[str, ...]) -> None:
+def test_a_class_has_the_number_of_the_job_and_every_image_is_used(
+    tmp_path: Path, classes: tuple[str, ...]
+) -> None:
     train, held_back = read_labelled(own(paint(tmp_path, classes, 20)), IMAGES)
     assert 0 < len(held_back.labels) == 20 * len(classes) - len(train.labels) < len(train.labels)
     for part in (train, held_back):
-        assert part.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in part.labels]
+        assert part.array[:, 0, 0, 0, 0].tolist() == [
+            SHADE[CLASSES[label]] for label in part.labels
+        ]
 
 
 def test_a_image_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
-    before, after = (read_labelled(own(paint(tmp_path, CLASSES, count)), IMAGES).held_back for count in (10, 20))
+    before, after = (
+        read_labelled(own(paint(tmp_path, CLASSES, count)), IMAGES).held_back for count in (10, 20)
+    )
     assert {row.tobytes() for row in before.array} < {row.tobytes() for row in after.array}
 
 
-@pytest.mark.parametrize("names", ["train val test", "train valid val", "Training Validation Testing", "all/train all/valid all/test"])
+@pytest.mark.parametrize(
+    "names",
+    [
+        "train val test",
+        "train valid val",
+        "Training Validation Testing",
+        "all/train all/valid all/test",
+    ],
+)
 def test_given_parts_are_kept(tmp_path: Path, names: str) -> None:
     for part, count in zip(names.split(), (3, 1, 1), strict=True):
         paint(tmp_path / part, ("dog",), count)
@@ -77,6 +98,7 @@ def test_each_file_is_used_or_counted_with_a_reason(tmp_path: Path) -> None:
     (data / "train/cat").mkdir()
     for name in ("cat/secret.heic", "fox/secret.heic", "dog/._secret.png", "secret.png"):
         (data / "train" / name).touch()
+
     assert sum(len(part.labels) for part in read_labelled(own(data), IMAGES)) == 9
     folders, files = describe_left_out(own(data), IMAGES)
     assert (folders[:6], folders.split(": ")[1]) == ("7 file", "holdout, train/cat")
@@ -89,7 +111,9 @@ def choose_pets() -> Any:
 
 
 def test_a_subset_has_the_classes_of_its_dataset() -> None:
-    spec = msgspec.structs.replace(own(""), source=AllowedDataset(f"dataset:{__name__}:choose_pets"))
+    spec = msgspec.structs.replace(
+        own(""), source=AllowedDataset(f"dataset:{__name__}:choose_pets")
+    )
     train, _ = read_labelled(spec, IMAGES)
     assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
 
@@ -106,7 +130,9 @@ def test_sounds_get_the_length_of_the_input(tmp_path: Path) -> None:
 
 def test_arrays_are_numbered_by_the_names_of_their_classes(tmp_path: Path) -> None:
     inputs = np.arange(40, dtype=np.float32).reshape(20, 2)
-    np.savez(tmp_path / "a.npz", x=inputs, labels=np.arange(20) // 10, classes=np.array(["fox", "cat"]))
+    np.savez(
+        tmp_path / "a.npz", x=inputs, labels=np.arange(20) // 10, classes=np.array(["fox", "cat"])
+    )
     train, _ = read_labelled(own(tmp_path / "a.npz"), VECTORS)
     assert train.labels.tolist() == [2 if value < 20 else 0 for value in train.array[:, 0, 0]]
 

@@ -26,19 +26,32 @@ def check_whole(partition: Partition, labels: np.ndarray) -> None:
     alpha=st.floats(1e-3, 1e3),
     seed=st.integers(0, 999),
 )
-def test_nothing_is_lost_or_given_twice(labels: list[int], clients: int, alpha: float, seed: int) -> None:
+def test_nothing_is_lost_or_given_twice(
+    labels: list[int], clients: int, alpha: float, seed: int
+) -> None:
     """Both random partitions use every example once, in parts whose sizes differ by at most one."""
     array, clients = np.array(labels), min(clients, len(labels))
-    for partition in (iid(array, clients, np.random.default_rng(seed)), dirichlet(array, clients, alpha, np.random.default_rng(seed))):
+    for partition in (
+        iid(array, clients, np.random.default_rng(seed)),
+        dirichlet(array, clients, alpha, np.random.default_rng(seed)),
+    ):
         check_whole(partition, array)
         sizes = [index.size for index in partition]
         assert max(sizes) - min(sizes) <= 1
 
 
 def test_alpha_orders_the_skew() -> None:
-    """A client's largest class has nearly all its examples at alpha 0.01, and about a tenth at 1000."""
+    """A client's largest class has nearly all its examples at alpha 0.01, and about a tenth at
+    1000.
+    """
     shares = [
-        np.mean([np.bincount(LABELS[own]).max() for own in dirichlet(LABELS, 10, alpha, np.random.default_rng(0))]) / 60
+        np.mean(
+            [
+                np.bincount(LABELS[own]).max()
+                for own in dirichlet(LABELS, 10, alpha, np.random.default_rng(0))
+            ]
+        )
+        / 60
         for alpha in (0.01, 1.0, 1000.0)
     ]
     assert shares[0] > 0.8
@@ -53,7 +66,9 @@ def test_the_same_seed_gives_the_same_partition() -> None:
         np.testing.assert_array_equal(one, other)
 
 
-@pytest.mark.parametrize(("clients", "alpha"), [(0, 1.0), (601, 1.0), (3, 0.0), (3, float("inf")), (3, float("nan"))])
+@pytest.mark.parametrize(
+    ("clients", "alpha"), [(0, 1.0), (601, 1.0), (3, 0.0), (3, float("inf")), (3, float("nan"))]
+)
 def test_impossible_partitions_are_refused(clients: int, alpha: float) -> None:
     """More clients than examples, and invalid values of alpha."""
     with pytest.raises(InvalidConfig):

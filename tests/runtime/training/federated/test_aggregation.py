@@ -25,7 +25,9 @@ JOB = FitJob(privacy=PRIVACY)
 def combine(server: Aggregation, folder: Path | None = None, sampled: float = 1.0) -> Aggregated:
     """Aggregate two zero updates, so that the result is noise."""
     updates = tuple(updates_of(np.zeros((2, SIZE), np.float32)))
-    return server.combine(Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates, sampled=sampled), folder)
+    return server.combine(
+        Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates, sampled=sampled), folder
+    )
 
 
 def save(server: Aggregation, folder: Path, weights: np.ndarray) -> None:
@@ -41,14 +43,18 @@ def test_the_noise_is_not_what_the_seed_gives() -> None:
 
 
 def test_a_release_that_no_record_tells_of_is_accounted_for(tmp_path: Path) -> None:
-    """The server dies after the second round's release and before saving it, and repeats the round: three different releases."""
+    """The server dies after the second round's release and before saving it, and repeats the round:
+    three different releases.
+    """
     before, after = Aggregation(JOB, SIZE), Aggregation(JOB, SIZE)
     first = combine(before, tmp_path)
     save(before, tmp_path, first.weights)
     second = combine(before, tmp_path)
     after.restore(tmp_path)
     third = combine(after, tmp_path)
-    assert [one.epsilon for one in (first, second, third)] == [account(PRIVACY, {1.0: number}) for number in (1, 2, 3)]
+    assert [one.epsilon for one in (first, second, third)] == [
+        account(PRIVACY, {1.0: number}) for number in (1, 2, 3)
+    ]
     assert len({one.weights.tobytes() for one in (first, second, third)}) == 3
 
 

@@ -11,7 +11,14 @@ import pytest
 from drlctl.runtime.core.events import TrainingTask
 from drlctl.runtime.messages import FitJob, Message, Round, RoundRecord, TauSpec
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated
-from tests.runtime.training.cluster import LINK_S, STEP_S, Cluster, flat_cluster, job, loss_on_test_split
+from tests.runtime.training.cluster import (
+    LINK_S,
+    STEP_S,
+    Cluster,
+    flat_cluster,
+    job,
+    loss_on_test_split,
+)
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 
 ROUND_S = STEP_S + 4 * LINK_S
@@ -43,7 +50,9 @@ def check_records(cluster: Cluster, records: tuple[RoundRecord, ...], rounds: in
     """Check that each round has one complete record, in order and with the loss of its own weights."""
     assert [record.round for record in records] == list(range(1, rounds + 1))
     weights = [weights for name, weights in cluster.trajectory if name == "cloud"]
-    assert [record.test_loss for record in records] == pytest.approx([loss_on_test_split(each) for each in weights])
+    assert [record.test_loss for record in records] == pytest.approx(
+        [loss_on_test_split(each) for each in weights]
+    )
     assert all(record.accuracy == 0.5 for record in records)
     assert sorted(record.at_s for record in records) == [record.at_s for record in records]
 
@@ -71,7 +80,9 @@ def test_the_next_round_does_not_wait_for_the_evaluation() -> None:
     ],
     ids=["federated", "hierarchical", "fixed", "decided", "target"],
 )
-def test_records_are_whole_and_in_order_however_long_an_evaluation_takes(changes: dict[str, object]) -> None:
+def test_records_are_whole_and_in_order_however_long_an_evaluation_takes(
+    changes: dict[str, object],
+) -> None:
     """There is one evaluation at a time; a round that finishes during it waits."""
     cluster = slow_cluster(job(rounds=5, **changes))
     cluster.start()
@@ -111,8 +122,13 @@ def test_no_round_is_begun_beyond_a_target() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at_s", np.arange(0.05, 1.5, 0.11).round(2).tolist())
-def test_a_root_killed_at_any_moment_ends_where_one_ends_that_was_not(tmp_path: Path, at_s: float) -> None:
-    """Also between a round's weights and its record. The round is then repeated under a new number."""
+def test_a_root_killed_at_any_moment_ends_where_one_ends_that_was_not(
+    tmp_path: Path, at_s: float
+) -> None:
+    """Also between a round's weights and its record.
+
+    The round is then repeated under a new number.
+    """
     given = job(rounds=6, folder=str(tmp_path))
     cluster = slow_cluster(given, evaluation_s=ROUND_S / 2)
     rounds = handed_out(cluster)
@@ -146,8 +162,12 @@ def test_what_cannot_be_evaluated_is_told_without() -> None:
 
 
 def test_a_job_that_fails_meanwhile_still_tells_of_the_round_before() -> None:
-    """The clients stop answering after the first round, whose evaluation ends after the job has failed."""
-    cluster = slow_cluster(job(rounds=3, round_deadline_s=0.3, max_failed_rounds=1), evaluation_s=2.0)
+    """The clients stop answering after the first round, whose evaluation ends after the job has
+    failed.
+    """
+    cluster = slow_cluster(
+        job(rounds=3, round_deadline_s=0.3, max_failed_rounds=1), evaluation_s=2.0
+    )
     lost: list[float] = []
 
     def lose(source: str, target: str, message: Message) -> bool:

@@ -30,7 +30,14 @@ def test_a_round_brings_its_number_its_tau_and_the_loss() -> None:
     job_view.advance(1, 4)  # news of a round that is over
     view = job_view.view(12.0, 0)
     assert view is not None
-    assert (view.num_rounds, view.tau, view.num_steps, view.last_round_s, view.loss_drop, view.drift) == (1, 8, 0, 2.0, 0.5, 0.3)
+    assert (
+        view.num_rounds,
+        view.tau,
+        view.num_steps,
+        view.last_round_s,
+        view.loss_drop,
+        view.drift,
+    ) == (1, 8, 0, 2.0, 0.5, 0.3)
 
 
 def test_a_tau_is_due_once_a_round_and_when_the_last_is_old() -> None:
@@ -42,6 +49,7 @@ def test_a_tau_is_due_once_a_round_and_when_the_last_is_old() -> None:
         view = job_view.view(0.0, 0)
         assert view is not None
         assert not view.tau_due
+
     job_view.begin(msgspec.structs.replace(SECOND, round=3), 0.5)
     again = job_view.view(0.5, 0)
     assert again is not None
@@ -61,12 +69,17 @@ def test_without_a_loss_nothing_is_seen() -> None:
 @pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
 def test_news_travel_with_the_rounds(architecture: str) -> None:
     """Each device sees the number of finished rounds, its tau, and the loss of its weights."""
-    cluster = flat_cluster(job(architecture=architecture, tau=TauSpec(rule="decided", tau=2), rounds=3))
+    cluster = flat_cluster(
+        job(architecture=architecture, tau=TauSpec(rule="decided", tau=2), rounds=3)
+    )
     seen: list[JobView | None] = []
 
     def watch(source: str, target: str, message: Message) -> bool:
         if isinstance(message, Round) and target == "device-1":
-            cluster.at(cluster.now_s + STEP_S, lambda: seen.append(cluster.nodes[target].part.view(cluster.now_s)))
+            cluster.at(
+                cluster.now_s + STEP_S,
+                lambda: seen.append(cluster.nodes[target].part.view(cluster.now_s)),
+            )
         return False
 
     cluster.lose = watch
@@ -75,7 +88,9 @@ def test_news_travel_with_the_rounds(architecture: str) -> None:
     views = [view for view in seen if view is not None]
     assert [(view.num_rounds, view.tau) for view in views] == [(0, 2), (1, 2), (2, 2)]
     assert [view.loss for view in views] == losses[:3]
-    assert [view.loss_drop for view in views] == pytest.approx([0.0, 0.5 - losses[1], losses[1] - losses[2]])  # type: ignore[operator]
+    assert [view.loss_drop for view in views] == pytest.approx(
+        [0.0, 0.5 - losses[1], losses[1] - losses[2]]
+    )  # type: ignore[operator]
     assert all(view.since_s == pytest.approx(STEP_S) for view in views)
     assert cluster.nodes["cloud"].part.view(cluster.now_s) is None  # no client, nothing beside
 

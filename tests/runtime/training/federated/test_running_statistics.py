@@ -1,4 +1,6 @@
-"""Running statistics of batch normalisation are averaged between clients, and never treated as gradients."""
+"""Running statistics of batch normalisation are averaged between clients, and never treated as
+gradients.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,14 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput, InvalidTensor
-from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, PrivacyConfig, UpdateHeader
+from drlctl.runtime.messages import (
+    Contribution,
+    DataSpec,
+    FitJob,
+    LocalSpec,
+    PrivacyConfig,
+    UpdateHeader,
+)
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.aggregation.update import Update
@@ -39,8 +48,16 @@ def normalised_network() -> nn.Module:
     """Two convolutions with batch normalisation, for 64 x 64 pixels averaged to 8 x 8."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        layers = [nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU(), nn.Conv2d(16, 32, 3, padding=1), nn.BatchNorm2d(32)]
-        return nn.Sequential(_Pixels(), *layers, nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(512, 10))
+        layers = [
+            nn.Conv2d(1, 16, 3, padding=1),
+            nn.BatchNorm2d(16),
+            nn.ReLU(),
+            nn.Conv2d(16, 32, 3, padding=1),
+            nn.BatchNorm2d(32),
+        ]
+        return nn.Sequential(
+            _Pixels(), *layers, nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(512, 10)
+        )
 
 
 class _Pixels(nn.Module):
@@ -57,12 +74,22 @@ def test_a_network_with_batch_normalisation_learns_under_every_server_optimiser(
     weights: np.ndarray = flat.to_vector(evaluated)
     parts = np.array_split(np.random.default_rng(0).permutation(len(train.labels)), 3)
     spec = LocalSpec(learning_rate=0.05, batch_size=32)
-    clients = [LocalTrainer(normalised_network(), Examples(images=train.images[part], labels=train.labels[part]), spec) for part in parts]
+    clients = [
+        LocalTrainer(
+            normalised_network(),
+            Examples(images=train.images[part], labels=train.labels[part]),
+            spec,
+        )
+        for part in parts
+    ]
     aggregator = find_aggregator(name)
     state = aggregator.start(weights.size)
     for _ in range(10):
         updates = updates_of(np.stack([client.run(weights, 10).update for client in clients]))
-        weights, state = aggregator.aggregate(weights, updates, state, flat.count_trainable(evaluated))
+        weights, state = aggregator.aggregate(
+            weights, updates, state, flat.count_trainable(evaluated)
+        )
+
     flat.from_vector(evaluated, weights)
     assert evaluate_network(evaluated, splits["test"])[0] > 0.9
 
@@ -75,7 +102,10 @@ def test_the_vector_has_weights_and_running_statistics() -> None:
 
 def test_everything_inside_a_frozen_module_is_left_out() -> None:
     """Also a normalisation layer without parameters."""
-    network = nn.Sequential(nn.Sequential(nn.Linear(2, 3), nn.Sequential(nn.BatchNorm1d(3, affine=False))), nn.Linear(3, 1))
+    network = nn.Sequential(
+        nn.Sequential(nn.Linear(2, 3), nn.Sequential(nn.BatchNorm1d(3, affine=False))),
+        nn.Linear(3, 1),
+    )
     assert flat.count_elements(network) == 9 + 6 + 4
     network[0].requires_grad_(False)
     assert flat.count_elements(network) == 4
@@ -86,7 +116,9 @@ def exchange(compressor: str) -> UpdateCodec:
     return UpdateCodec(FitJob(compressor=compressor), SIZE, TRAINED, 1)
 
 
-def sent(sender: UpdateCodec, update: np.ndarray, number: int, compressor: str) -> tuple[Contribution, Payload]:
+def sent(
+    sender: UpdateCodec, update: np.ndarray, number: int, compressor: str
+) -> tuple[Contribution, Payload]:
     """An encoded update."""
     written = sender.write(update, None, number=number, sent_round=number - 1)
     header = UpdateHeader(client="a", round=number, num_examples=1)
@@ -113,14 +145,23 @@ def test_statistics_cross_a_link_as_they_are(compressor: str) -> None:
 
 
 def test_statistics_that_are_none_are_refused() -> None:
-    """Missing, of another length or type, or not finite. The sender also refuses statistics that are not finite."""
+    """Missing, of another length or type, or not finite.
+
+    The sender also refuses statistics that are not finite.
+    """
     sender, receiver = exchange("identity"), exchange("identity")
     contribution, payload = sent(sender, np.ones(SIZE, np.float32), 1, "identity")
     frame = unpack(payload).tensors[0]
-    bad = [np.ones(2, np.float32), np.ones(3, np.int32), np.float32([1, 2, np.nan]), np.float32([1, 2, np.inf])]
+    bad = [
+        np.ones(2, np.float32),
+        np.ones(3, np.int32),
+        np.float32([1, 2, np.nan]),
+        np.float32([1, 2, np.inf]),
+    ]
     for tensors in ([], [frame], *([frame, each] for each in bad)):
         with pytest.raises(InvalidInput, match="running statistics are"):
             read(receiver, contribution, pack(tensors))
+
     with pytest.raises(InvalidTensor, match="infinities or NaN"):
         sent(sender, np.append(np.zeros(SIZE - 1, np.float32), np.float32(np.nan)), 2, "identity")
 
@@ -129,14 +170,20 @@ def test_a_saved_memory_is_used_again(tmp_path: Path) -> None:
     """The state of another network is refused."""
     residual = np.zeros(TRAINED, np.float32)
     residual[3] = 7.0
-    (tmp_path / MEMORY_NAME).write_bytes(save_state(CompressorState(num_elements=TRAINED, round_number=4, residual=residual)))
+    (tmp_path / MEMORY_NAME).write_bytes(
+        save_state(CompressorState(num_elements=TRAINED, round_number=4, residual=residual))
+    )
     sender = exchange("topk1+ef")
     sender.restore(tmp_path)
-    decoded = read(exchange("topk1+ef"), *sent(sender, np.zeros(SIZE, np.float32), 5, "topk1+ef")).update
+    decoded = read(
+        exchange("topk1+ef"), *sent(sender, np.zeros(SIZE, np.float32), 5, "topk1+ef")
+    ).update
     assert decoded is not None
     assert (np.flatnonzero(decoded.delta).tolist(), decoded.delta[3]) == ([3], 7.0)
     (tmp_path / MEMORY_NAME).write_bytes(save_state(CompressorState(num_elements=SIZE + 1)))
-    with pytest.raises(InvalidCheckpoint, match=f"{SIZE + 1} values, expected {TRAINED}; remove it"):
+    with pytest.raises(
+        InvalidCheckpoint, match=f"{SIZE + 1} values, expected {TRAINED}; remove it"
+    ):
         sender.restore(tmp_path)
 
 
@@ -157,7 +204,9 @@ def test_statistics_have_no_part_in_drift() -> None:
 def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     """Peers with equal weights and different statistics have distance 0."""
     job = make_job("gossip", 2)
-    observer = ObserverTrainer(make_prepare(job=job, role="observer", node="cloud", client=-1, slowdown=1.0))
+    observer = ObserverTrainer(
+        make_prepare(job=job, role="observer", node="cloud", client=-1, slowdown=1.0)
+    )
     start = observer.prepared.weights
     assert start is not None
     other = start.copy()
@@ -168,7 +217,10 @@ def test_statistics_have_no_part_in_the_consensus_distance() -> None:
 
 def test_privacy_clips_statistics_on_their_own() -> None:
     """Large statistics do not reduce the gradient, and the whole update stays within the bound."""
-    job = FitJob(privacy=PrivacyConfig(max_norm=1.0, noise_multiplier=0.0, sampling_fraction=1.0), data=DataSpec(num_clients=1))
+    job = FitJob(
+        privacy=PrivacyConfig(max_norm=1.0, noise_multiplier=0.0, sampling_fraction=1.0),
+        data=DataSpec(num_clients=1),
+    )
     server = Aggregation(job, SIZE, num_trained=TRAINED)
     updates = with_statistics(np.ones((1, TRAINED)), np.array([[1e6, 0, 0]]))
     private = server.combine(Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates)).weights

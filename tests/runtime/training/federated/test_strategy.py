@@ -41,14 +41,18 @@ def train(job: FitJob) -> np.ndarray:
 
 def test_fednova_with_equal_steps_is_fedavg() -> None:
     job = make_job("federated", 2)
-    np.testing.assert_allclose(train(replace(job, aggregator=identify_code(FEDNOVA))), train(job), atol=1e-5)
+    np.testing.assert_allclose(
+        train(replace(job, aggregator=identify_code(FEDNOVA))), train(job), atol=1e-5
+    )
 
 
 def test_in_a_cycle_each_client_continues_from_the_one_before() -> None:
     job = make_job("federated", 2, rounds=1, aggregator=identify_code(CYCLIC))
     weights, _ = draw_first_weights(job)
     for client in range(2):
-        trainer = LocalTrainer(make_job_network(job), load_job_data(job).part(client), make_client_spec(job, client))
+        trainer = LocalTrainer(
+            make_job_network(job), load_job_data(job).part(client), make_client_spec(job, client)
+        )
         weights = weights + trainer.run(weights, job.tau.tau).update
     np.testing.assert_allclose(train(job), weights, atol=1e-6)
 
@@ -65,8 +69,12 @@ def test_in_a_cycle_each_client_continues_from_the_one_before() -> None:
         ("yield __import__('sys').exit(3)", "SystemExit: 3"),
     ],
 )
-def test_a_mistake_fails_the_job_with_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, reason: str) -> None:
-    (tmp_path / "mine.py").write_text(f"class Mine:\n    def run_round(self, weights, clients):\n        {body}\n")
+def test_a_mistake_fails_the_job_with_its_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, reason: str
+) -> None:
+    (tmp_path / "mine.py").write_text(
+        f"class Mine:\n    def run_round(self, weights, clients):\n        {body}\n"
+    )
     target = f"{tmp_path}/mine.py:Mine"
     monkeypatch.setattr("tests.runtime.training.wires.STRATEGIES", (target,))
     with wires(make_job("federated", aggregator=identify_code(target))) as nodes:
@@ -76,31 +84,49 @@ def test_a_mistake_fails_the_job_with_its_reason(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("data", [DataSpec(), DataSpec(source="stock", partition="own")])
-def test_a_server_runs_only_the_file_that_its_operator_has_allowed(tmp_path: Path, data: DataSpec) -> None:
+def test_a_server_runs_only_the_file_that_its_operator_has_allowed(
+    tmp_path: Path, data: DataSpec
+) -> None:
     options = NodeOptions(allowed_policies=(CYCLIC,))
-    edge, device = (make_node_config(tmp_path, replace(make_machine(tier), options=options)).training for tier in ("edge", "device"))
+    edge, device = (
+        make_node_config(tmp_path, replace(make_machine(tier), options=options)).training
+        for tier in ("edge", "device")
+    )
     job = FitJob(data=data, aggregator=identify_code(CYCLIC))
     assert edge.resolve(job, "root").aggregator == CYCLIC
     for name in (identify_code(FEDNOVA), CYCLIC, "own_strategy.py:Cyclic@000000000000", "os:abort"):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             edge.resolve(replace(job, aggregator=name), "root")
+
     for access in (device, make_access([job])):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             access.resolve(job, "root")
 
 
-def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.operate.founding.plan_release", lambda *_: None)
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
-    for arguments, allowed in [(["--allow-policy", CYCLIC], (CYCLIC,)), ([], (CYCLIC,)), (["--allow-policy", ""], ())]:
-        CliRunner().invoke(app, ["init", "--site", str(tmp_path), *arguments], catch_exceptions=False)
+    for arguments, allowed in [
+        (["--allow-policy", CYCLIC], (CYCLIC,)),
+        ([], (CYCLIC,)),
+        (["--allow-policy", ""], ()),
+    ]:
+        CliRunner().invoke(
+            app, ["init", "--site", str(tmp_path), *arguments], catch_exceptions=False
+        )
         options = read_machine(tmp_path / NODE_NAME).options
         assert (options.allowed_policies, bool(options.code_dir)) == (allowed, bool(allowed))
 
 
-def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object) -> tuple[Cluster, list[Update]]:
-    """A started job on own data whose strategy calls these of five devices in each round, and the updates that it gets."""
+def script_strategy(
+    monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object
+) -> tuple[Cluster, list[Update]]:
+    """A started job on own data whose strategy calls these of five devices in each round, and the
+    updates that it gets.
+    """
     compute = Node.compute
     remaining: list[list[int]] = []
     updates: list[Update] = []
@@ -112,27 +138,51 @@ def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **c
             return compute(node, task)
         if task.start:
             remaining[:] = [*steps, []]
+
         updates.extend(task.updates or ())
-        return StrategyStep(weights=np.zeros(SIZE, np.float32), clients=tuple(f"device-{index}" for index in remaining.pop(0)))
+        return StrategyStep(
+            weights=np.zeros(SIZE, np.float32),
+            clients=tuple(f"device-{index}" for index in remaining.pop(0)),
+        )
 
     monkeypatch.setattr(Node, "compute", run)
-    cluster = flat_cluster(scripted_job(data=DataSpec(num_clients=5, source="stock", partition="own"), aggregator="mine:Mine", **changes))
+    cluster = flat_cluster(
+        scripted_job(
+            data=DataSpec(num_clients=5, source="stock", partition="own"),
+            aggregator="mine:Mine",
+            **changes,
+        )
+    )
     cluster.start()
     return cluster, updates
 
 
 @pytest.mark.parametrize("claimed", [0, 10**12])
 @pytest.mark.parametrize(("epochs", "expected"), [(0, [7, 7]), (2, [4, 12])])
-def test_a_strategy_gets_credible_steps(monkeypatch: pytest.MonkeyPatch, claimed: int, epochs: int, expected: list[int]) -> None:
+def test_a_strategy_gets_credible_steps(
+    monkeypatch: pytest.MonkeyPatch, claimed: int, epochs: int, expected: list[int]
+) -> None:
     """device-0 has 10 examples, so the liar counts for 30."""
-    cluster, updates = script_strategy(monkeypatch, [[0, 1]], rounds=1, tau=TauSpec(tau=7), local=LocalSpec(epochs=epochs, batch_size=5))
-    cluster.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_local_steps=claimed, num_examples=10**12)))
+    cluster, updates = script_strategy(
+        monkeypatch,
+        [[0, 1]],
+        rounds=1,
+        tau=TauSpec(tau=7),
+        local=LocalSpec(epochs=epochs, batch_size=5),
+    )
+    cluster.spoil(
+        "device-1",
+        lambda sent: replace(
+            sent, header=replace(sent.header, num_local_steps=claimed, num_examples=10**12)
+        ),
+    )
     cluster.run(until_s=3.0)
     assert [update.header.num_local_steps for update in updates] == expected
 
 
 @pytest.mark.parametrize(
-    ("num_offline", "back_at_s", "phase", "by_s"), [(5, 25.0, "done", 30.0), (2, 999.0, "done", 25.0), (3, 999.0, "failed", 95.0)]
+    ("num_offline", "back_at_s", "phase", "by_s"),
+    [(5, 25.0, "done", 30.0), (2, 999.0, "done", 25.0), (3, 999.0, "failed", 95.0)],
 )
 def test_a_round_waits_for_offline_clients_once_and_only_without_a_quorum(
     monkeypatch: pytest.MonkeyPatch, num_offline: int, back_at_s: float, phase: str, by_s: float

@@ -21,13 +21,17 @@ from drlctl.runtime.training.gossip.sum_weight import (
 )
 
 NUM_NODES = 4
-EVENTS = st.lists(st.tuples(st.integers(0, NUM_NODES - 1), st.integers(0, 2**16), st.booleans()), max_size=40)
+EVENTS = st.lists(
+    st.tuples(st.integers(0, NUM_NODES - 1), st.integers(0, 2**16), st.booleans()), max_size=40
+)
 
 
 def starting_nodes(seed: int = 0) -> list[GossipState]:
     """Nodes with different vectors."""
     rng = np.random.default_rng(seed)
-    return [start_gossip(rng.normal(size=3).astype(np.float32), NUM_NODES) for _ in range(NUM_NODES)]
+    return [
+        start_gossip(rng.normal(size=3).astype(np.float32), NUM_NODES) for _ in range(NUM_NODES)
+    ]
 
 
 def test_one_exchange_by_hand() -> None:
@@ -42,17 +46,22 @@ def test_one_exchange_by_hand() -> None:
 @pytest.mark.slow
 @settings(max_examples=60)
 @given(EVENTS, st.integers(0, 100))
-def test_mass_is_conserved_and_distance_never_grows(events: list[tuple[int, int, bool]], seed: int) -> None:
+def test_mass_is_conserved_and_distance_never_grows(
+    events: list[tuple[int, int, bool]], seed: int
+) -> None:
     """For any order of messages, including those in transit."""
     nodes, under_way = starting_nodes(seed), list[tuple[int, GossipState]]()
     before, distance = compute_consensus(nodes), compute_consensus_distance(nodes)
     for node, pick, sends in events:
         if sends or not under_way:
             nodes[node], message = send_half(nodes[node])
-            under_way.append((pick_random_peer(node, NUM_NODES, np.random.default_rng(pick)), message))
+            under_way.append(
+                (pick_random_peer(node, NUM_NODES, np.random.default_rng(pick)), message)
+            )
         else:
             target, message = under_way.pop(pick % len(under_way))
             nodes[target] = receive(nodes[target], message)
+
         everything = nodes + [message for _, message in under_way]
         assert sum(state.weight for state in everything) == pytest.approx(1.0, abs=1e-12)
         np.testing.assert_allclose(compute_consensus(everything), before, atol=1e-5)
@@ -62,14 +71,24 @@ def test_mass_is_conserved_and_distance_never_grows(events: list[tuple[int, int,
 
 @pytest.mark.parametrize("topology", ["ring", "random"])
 def test_nodes_agree_in_the_end(topology: str) -> None:
-    """After fifty rounds, the distance is a thousandth of the initial one, and all nodes are at the mean."""
+    """After fifty rounds, the distance is a thousandth of the initial one, and all nodes are at the
+    mean.
+    """
     nodes, rng = starting_nodes(), np.random.default_rng(1)
-    mean, distance = np.mean([node.vector for node in nodes], axis=0), compute_consensus_distance(nodes)
+    mean, distance = (
+        np.mean([node.vector for node in nodes], axis=0),
+        compute_consensus_distance(nodes),
+    )
     for _ in range(50):
         for node in range(NUM_NODES):
-            peer = pick_ring_peer(node, NUM_NODES) if topology == "ring" else pick_random_peer(node, NUM_NODES, rng)
+            peer = (
+                pick_ring_peer(node, NUM_NODES)
+                if topology == "ring"
+                else pick_random_peer(node, NUM_NODES, rng)
+            )
             nodes[node], message = send_half(nodes[node])
             nodes[peer] = receive(nodes[peer], message)
+
     assert compute_consensus_distance(nodes) < distance / 1000
     for node in nodes:
         np.testing.assert_allclose(node.vector, mean, atol=1e-2)

@@ -1,4 +1,6 @@
-"""Recorded runs of FedAvg in one process: 8x8 digits, a small network, label-skewed clients (Dirichlet 0.5)."""
+"""Recorded runs of FedAvg in one process: 8x8 digits, a small network, label-skewed clients
+(Dirichlet 0.5).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ LEARNING_RATE, BATCH_SIZE = 0.05, 16
 def scans(split: str) -> Examples:
     """The digits at their original 8x8 resolution, centred, float32 [N, 1, 64]."""
     examples = load_dataset("digits").splits[split]
-    small = examples.array[:, 0, 0].reshape(-1, 8, 8, 8, 8).mean(axis=(2, 4), dtype=np.float32) / 64 - 1
+    small = (
+        examples.array[:, 0, 0].reshape(-1, 8, 8, 8, 8).mean(axis=(2, 4), dtype=np.float32) / 64 - 1
+    )
     return Examples(images=small.reshape(-1, 1, 64), labels=examples.labels)
 
 
@@ -45,27 +49,49 @@ def evaluate(weights: np.ndarray, hidden_size: int) -> tuple[float, float]:
     flat.from_vector(model, weights)
     with torch.no_grad():
         logits, labels = model(torch.tensor(examples.array[:, 0])), torch.tensor(examples.labels)
-        return functional.cross_entropy(logits, labels).item(), (logits.argmax(1) == labels).double().mean().item()
+        return functional.cross_entropy(logits, labels).item(), (
+            logits.argmax(1) == labels
+        ).double().mean().item()
 
 
-def record_run(taus: Sequence[int], *, seed: int = 0, num_clients: int = 8, hidden_size: int = 32) -> Recording:
+def record_run(
+    taus: Sequence[int], *, seed: int = 0, num_clients: int = 8, hidden_size: int = 32
+) -> Recording:
     """Run FedAvg with these numbers of local steps in its rounds."""
     examples = scans("train")
     partition = dirichlet(examples.labels, num_clients, 0.5, np.random.default_rng(seed))
-    parts = [Examples(images=examples.images[own], labels=examples.labels[own]) for own in partition]
-    specs = [LocalSpec(learning_rate=LEARNING_RATE, batch_size=BATCH_SIZE, seed=100 * seed + client) for client in range(num_clients)]
-    trainers = [LocalTrainer(network(hidden_size), part, spec) for part, spec in zip(parts, specs, strict=True)]
+    parts = [
+        Examples(images=examples.images[own], labels=examples.labels[own]) for own in partition
+    ]
+    specs = [
+        LocalSpec(learning_rate=LEARNING_RATE, batch_size=BATCH_SIZE, seed=100 * seed + client)
+        for client in range(num_clients)
+    ]
+    trainers = [
+        LocalTrainer(network(hidden_size), part, spec)
+        for part, spec in zip(parts, specs, strict=True)
+    ]
     aggregator = find_aggregator("fedavg")
     weights: Vector = flat.to_vector(network(hidden_size))
-    state, initial_loss, rounds = aggregator.start(weights.size), evaluate(weights, hidden_size)[0], []
+    state, initial_loss, rounds = (
+        aggregator.start(weights.size),
+        evaluate(weights, hidden_size)[0],
+        [],
+    )
     for number, tau in enumerate(taus):
         began_s = time.perf_counter()
         updates, losses = [], []
         for client, trainer in enumerate(trainers):
             result = trainer.run(weights, tau)
-            header = UpdateHeader(client=f"c{client}", round=number, num_examples=result.num_examples, num_local_steps=tau)
+            header = UpdateHeader(
+                client=f"c{client}",
+                round=number,
+                num_examples=result.num_examples,
+                num_local_steps=tau,
+            )
             updates.append(Update(header=header, delta=result.update))
             losses.append(result.loss)
+
         compute_s = (time.perf_counter() - began_s) / num_clients
         weights, state = aggregator.aggregate(weights, updates, state)
         loss, accuracy = evaluate(weights, hidden_size)

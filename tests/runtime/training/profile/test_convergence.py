@@ -1,4 +1,6 @@
-"""The convergence model: its formulas, its fit, and its error on real federated training at other taus than the fitted ones."""
+"""The convergence model: its formulas, its fit, and its error on real federated training at other
+taus than the fitted ones.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,15 @@ def modelled_run(taus: Sequence[int]) -> Recording:
     for number, tau in enumerate(taus, start=1):
         drift, (surface,) = runs.advance(np.array([0]), np.array([tau]), compare=True)
         assert surface is not None
-        records.append(record_of(number, tau, float(runs.loss[0]), drift=float(drift[0]), surface=msgspec.structs.astuple(surface)))
+        records.append(
+            record_of(
+                number,
+                tau,
+                float(runs.loss[0]),
+                drift=float(drift[0]),
+                surface=msgspec.structs.astuple(surface),
+            )
+        )
     return Recording(initial_loss=MODEL.initial_loss, rounds=tuple(records))
 
 
@@ -53,7 +63,16 @@ def test_runs_are_independent() -> None:
     assert runs.loss.tolist() == pytest.approx([last_loss([5]), 2.3, last_loss([50])])
 
 
-@pytest.mark.parametrize("change", [{"least_loss": 2.3}, {"half_tau": 0.0}, {"excess": -1.0}, {"decay": np.nan}, {"initial_loss": np.inf}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"least_loss": 2.3},
+        {"half_tau": 0.0},
+        {"excess": -1.0},
+        {"decay": np.nan},
+        {"initial_loss": np.inf},
+    ],
+)
 def test_impossible_models_are_refused(change: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig):
         ConvergenceModel(**msgspec.structs.asdict(MODEL) | change)
@@ -63,7 +82,9 @@ def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
     """The loss, the drift and the estimates for adaptive tau."""
     fitted = fit([modelled_run([2] * 30 + [80] * 6), modelled_run([40] * 6 + [5] * 30)])
     assert compute_relative_errors(fitted, [modelled_run([15] * 30)]).max() < 0.03
-    for law, known in zip((fitted.drift_odds, *fitted.surface), (MODEL.drift_odds, *MODEL.surface), strict=True):
+    for law, known in zip(
+        (fitted.drift_odds, *fitted.surface), (MODEL.drift_odds, *MODEL.surface), strict=True
+    ):
         assert law.at(15, 0.5) == pytest.approx(known.at(15, 0.5), rel=0.05)
 
 
@@ -78,14 +99,19 @@ def test_too_little_or_diverged_runs_are_not_fitted() -> None:
     with pytest.raises(InvalidInput, match="at least"):
         fit([modelled_run([1] * 3)])
     broken = modelled_run([1] * 30)
-    broken = msgspec.structs.replace(broken, rounds=(*broken.rounds[:-1], msgspec.structs.replace(broken.rounds[-1], test_loss=np.inf)))
+    broken = msgspec.structs.replace(
+        broken,
+        rounds=(*broken.rounds[:-1], msgspec.structs.replace(broken.rounds[-1], test_loss=np.inf)),
+    )
     with pytest.raises(InvalidInput, match="diverged"):
         fit([broken])
 
 
 @pytest.mark.long
 def test_real_federated_runs_are_followed_at_taus_that_were_not_fitted() -> None:
-    """Digits and eight clients with unequal labels: after two runs with changing taus, the loss of two others is within a tenth."""
+    """Digits and eight clients with unequal labels: after two runs with changing taus, the loss of
+    two others is within a tenth.
+    """
     from tests.runtime.training.profile.federated_runs import record_run  # imports torch
 
     fitted = fit([record_run([2] * 15 + [40] * 3), record_run([20] * 3 + [5] * 12)])
@@ -97,4 +123,6 @@ def test_a_round_that_was_not_evaluated_is_no_recording() -> None:
     """Its loss is the mean over minibatches."""
     run = modelled_run([1, 1])
     with pytest.raises(InvalidInput, match=r"rounds \[2\] have no test loss"):
-        msgspec.structs.replace(run, rounds=(run.rounds[0], msgspec.structs.replace(run.rounds[1], test_loss=None)))
+        msgspec.structs.replace(
+            run, rounds=(run.rounds[0], msgspec.structs.replace(run.rounds[1], test_loss=None))
+        )

@@ -46,7 +46,9 @@ Reply = TypeVar("Reply", MaskKeys, KeyShares, Revealed)
 def trainer(job: FitJob, name: str, client: int) -> Trainer:
     """The trainer of a node's role."""
     role = "client" if client >= 0 else "root"
-    made = make_trainer(make_prepare(job=job, role=role, node=name, client=client, slowdown=1.0), lambda *_: None)  # type: ignore[arg-type]
+    made = make_trainer(
+        make_prepare(job=job, role=role, node=name, client=client, slowdown=1.0), lambda *_: None
+    )  # type: ignore[arg-type]
     assert isinstance(made, Trainer)
     return made
 
@@ -58,31 +60,50 @@ def contribution(header: UpdateHeader) -> Contribution:
 
 def place(number: int) -> Masking:
     """Masking settings of one of four clients. The second has half the weight."""
-    return Masking(round=1, number=number, num_clients=4, threshold=3, weight=0.5 if number == 2 else 1.0)
+    return Masking(
+        round=1, number=number, num_clients=4, threshold=3, weight=0.5 if number == 2 else 1.0
+    )
 
 
-def answer(client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Reply]) -> Reply:
+def answer(
+    client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Reply]
+) -> Reply:
     """The client's next message."""
     made = client.answer_masking(AnswerMasking(message=message)).message
     assert isinstance(made, kind)
     return made
 
 
-def masked_round(job: FitJob, root: UnmaskingTrainer, clients: dict[int, MaskingTrainer], dropped: int) -> np.ndarray:
+def masked_round(
+    job: FitJob, root: UnmaskingTrainer, clients: dict[int, MaskingTrainer], dropped: int
+) -> np.ndarray:
     """The server's new weights. One client drops out after sharing its keys."""
     weights = root.prepared.weights
     assert weights is not None
-    keys = {number: answer(client, place(number), MaskKeys).keys for number, client in clients.items()}
-    sealed = {number: answer(client, KeyBook(round=1, keys=keys), KeyShares).sealed for number, client in clients.items()}
+    keys = {
+        number: answer(client, place(number), MaskKeys).keys for number, client in clients.items()
+    }
+    sealed = {
+        number: answer(client, KeyBook(round=1, keys=keys), KeyShares).sealed
+        for number, client in clients.items()
+    }
     updates = []
     survivors = tuple(number for number in clients if number != dropped)
     for number in survivors:
         boxes = {sender: box[number] for sender, box in sealed.items() if sender != number}
-        done = clients[number].local_steps(LocalSteps(order=Round(round=1, tau=2, sealed=boxes), weights=pack([weights]), sent_round=-1))
+        done = clients[number].local_steps(
+            LocalSteps(
+                order=Round(round=1, tau=2, sealed=boxes), weights=pack([weights]), sent_round=-1
+            )
+        )
         read = root.decode(Decode(contribution=done.contribution, payload=done.payload))
         assert read.update is not None
         updates.append(read.update)
-    revealed = {number: answer(clients[number], Survivors(round=1, numbers=survivors), Revealed) for number in survivors}
+
+    revealed = {
+        number: answer(clients[number], Survivors(round=1, numbers=survivors), Revealed)
+        for number in survivors
+    }
     unmask = Unmask(
         masked=Aggregate(weights=weights, updates=tuple(updates)),
         threshold=3,
@@ -97,14 +118,18 @@ def masked_round(job: FitJob, root: UnmaskingTrainer, clients: dict[int, Masking
     return result.weights
 
 
-NORMALISED = msgspec.structs.replace(make_job("federated", 4, secure_aggregation=True), data=JOB.data, name="fit")
+NORMALISED = msgspec.structs.replace(
+    make_job("federated", 4, secure_aggregation=True), data=JOB.data, name="fit"
+)
 """With batch normalisation."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("job", "far"), [(JOB, 0.0), (NORMALISED, 1e9)])
 def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
-    """The survivors' weighted mean to 1e-5 of a step, also with running statistics that are `far` off."""
+    """The survivors' weighted mean to 1e-5 of a step, also with running statistics that are `far`
+    off.
+    """
     secure = {number: trainer(job, name, number - 1) for number, name in enumerate(NAMES, 1)}
     assert all(isinstance(client, MaskingTrainer) for client in secure.values())
     root = trainer(job, "root", -1)
@@ -115,10 +140,15 @@ def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     plain = msgspec.structs.replace(job, secure_aggregation=False)
     deltas = []
     for index, name in enumerate(NAMES[:3]):
-        done = trainer(plain, name, index).local_steps(LocalSteps(order=Round(round=1, tau=2), weights=pack([start]), sent_round=-1))
+        done = trainer(plain, name, index).local_steps(
+            LocalSteps(order=Round(round=1, tau=2), weights=pack([start]), sent_round=-1)
+        )
         trained, *statistics = unpack(done.payload).tensors
         deltas.append(np.concatenate([trained.view(np.float32), *statistics]))
-    np.testing.assert_allclose(got - start, (deltas[0] + 0.5 * deltas[1] + deltas[2]) / 2.5, rtol=1e-5, atol=1e-6)
+
+    np.testing.assert_allclose(
+        got - start, (deltas[0] + 0.5 * deltas[1] + deltas[2]) / 2.5, rtol=1e-5, atol=1e-6
+    )
     assert np.abs(deltas[0]).max() >= far / 10
     assert np.abs(deltas[0]).max() > 1e-3
 
@@ -133,12 +163,21 @@ def test_secrets_are_of_one_round() -> None:
         masker.mask(np.zeros(4, np.float32), 1, {})
 
 
-@pytest.mark.parametrize("payload", [pack([np.zeros(4, np.float32)]), pack([np.zeros(3, np.int32)]), pack([np.zeros(4, np.int32)] * 2)])
+@pytest.mark.parametrize(
+    "payload",
+    [
+        pack([np.zeros(4, np.float32)]),
+        pack([np.zeros(3, np.int32)]),
+        pack([np.zeros(4, np.int32)] * 2),
+    ],
+)
 def test_what_is_no_masked_update_is_refused(payload: Payload) -> None:
     """Another dtype or length, two tensors, or a plain update."""
     header = UpdateHeader(client="a", round=1, num_examples=1)
     with pytest.raises(InvalidTensor, match="expected one masked int32"):
         read_masked(Decode(contribution=contribution(header), payload=payload), 4)
-    whole = read_masked(Decode(contribution=contribution(header), payload=pack([np.full(4, -1, np.int32)])), 4)
+    whole = read_masked(
+        Decode(contribution=contribution(header), payload=pack([np.full(4, -1, np.int32)])), 4
+    )
     assert isinstance(whole.update, Update)
     np.testing.assert_array_equal(whole.update.delta, np.full(4, 2**32 - 1, np.uint32))

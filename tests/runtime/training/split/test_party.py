@@ -26,7 +26,12 @@ def convolutions() -> nn.Sequential:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return nn.Sequential(
-            nn.Conv2d(1, 4, 3, padding=1), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 2, 3, stride=2), nn.Flatten(), nn.Linear(18, 3)
+            nn.Conv2d(1, 4, 3, padding=1),
+            nn.BatchNorm2d(4),
+            nn.ReLU(),
+            nn.Conv2d(4, 2, 3, stride=2),
+            nn.Flatten(),
+            nn.Linear(18, 3),
         )
 
 
@@ -80,6 +85,7 @@ def test_gradients_and_steps_are_the_whole_networks(cut: int) -> None:
         torch.autograd.backward(loss)
         optimiser.step()
         assert take_step(parties) == pytest.approx(loss.item(), abs=1e-5)
+
     split = [tensor for side in sides for tensor in side.state_dict().values()]
     for expected, got in zip(whole.state_dict().values(), split, strict=True):
         torch.testing.assert_close(got, expected, atol=1e-5, rtol=0)
@@ -96,9 +102,11 @@ def test_several_tensors_may_cross_a_cut() -> None:
     values: tuple[np.ndarray, ...] = (inputs,)
     for party in parties:
         values = party.forward(values)
+
     _, gradients = compute_loss_and_gradient(values, LABELS[:5])
     for party in reversed(parties):
         gradients = party.backward(gradients)
+
     assert leaf.grad is not None
     np.testing.assert_allclose(gradients[0], leaf.grad.numpy(), atol=1e-6)
 
@@ -110,14 +118,18 @@ def test_cuts_that_leave_a_party_without_stages_are_refused(cut: int) -> None:
 
 
 def test_what_does_not_fit_is_refused() -> None:
-    """Gradients without a forward pass, of another shape or not finite, an unordered module, and labels out of range."""
+    """Gradients without a forward pass, of another shape or not finite, an unordered module, and
+    labels out of range.
+    """
     party = party_of(convolutions())
     with pytest.raises(InvalidTensor):
         party.backward((np.zeros((6, 3), np.float32),))
+
     party.forward((INPUTS,))
     for bad in (np.zeros((6, 2), np.float32), np.full((6, 3), np.nan, np.float32)):
         with pytest.raises(InvalidTensor):
             party.backward((bad,))
+
     with pytest.raises(InvalidModel):
         split_model(nn.Linear(1, 1), 1)
     with pytest.raises(InvalidTensor):

@@ -15,7 +15,9 @@ NUM_ELEMENTS = 34_000
 
 
 def gradients(count: int, spread: float) -> np.ndarray:
-    """float32 [count, P]: a common direction plus a share of each client's own, sparse as gradients after rectifiers."""
+    """float32 [count, P]: a common direction plus a share of each client's own, sparse as gradients
+    after rectifiers.
+    """
     rng = np.random.default_rng(1)
     drawn = rng.standard_normal((count, NUM_ELEMENTS)) * (rng.random(NUM_ELEMENTS) < 0.2)
     return (rng.standard_normal(NUM_ELEMENTS) + spread * drawn).astype(np.float32)
@@ -44,11 +46,15 @@ def test_it_is_linear() -> None:
 
 @pytest.mark.parametrize("spread", [0.01, 1.0, 100.0])
 def test_the_divergence_of_clients_survives(spread: float) -> None:
-    """delta of eight clients from sketches and from gradients, over ten jobs: unbiased, and within 5 %."""
+    """delta of eight clients from sketches and from gradients, over ten jobs: unbiased, and within
+    5 %.
+    """
     vectors = gradients(8, spread)
 
     def measure_divergence(sent: Iterable[np.ndarray]) -> float:
-        return combine_estimates([estimate_of(10 + client, 1.0, 1.0, vector) for client, vector in enumerate(sent)]).divergence
+        return combine_estimates(
+            [estimate_of(10 + client, 1.0, 1.0, vector) for client, vector in enumerate(sent)]
+        ).divergence
 
     exact = measure_divergence(vectors)
     sketched = [measure_divergence(map(Sketch(NUM_ELEMENTS, seed), vectors)) for seed in range(10)]

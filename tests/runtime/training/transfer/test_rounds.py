@@ -1,4 +1,6 @@
-"""Distribution of a pretrained network (base): once to every client, also after restarts and losses."""
+"""Distribution of a pretrained network (base): once to every client, also after restarts and
+losses.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ def transfer_job(**changes: object) -> FitJob:
 
 
 def extra_bytes(record: RoundRecord, plain: RoundRecord) -> tuple[int, int]:
-    """Additional bytes sent to clients in a round compared with another, on the uplinks and on the WAN."""
+    """Additional bytes sent to clients in a round compared with another, on the uplinks and on the
+    WAN.
+    """
     return record.down_bytes[0] - plain.down_bytes[0], record.down_bytes[1] - plain.down_bytes[1]
 
 
@@ -27,7 +31,12 @@ def test_the_base_goes_down_once_and_training_is_as_without() -> None:
     cluster.start()
     report = cluster.run()
     assert report.phase == "done"
-    np.testing.assert_allclose([weights for _, weights in cluster.trajectory], fedavg_by_hand(3, 1, 2), rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(
+        [weights for _, weights in cluster.trajectory],
+        fedavg_by_hand(3, 1, 2),
+        rtol=1e-5,
+        atol=1e-6,
+    )
     first, second, third = report.records
     assert [record.clients for record in report.records] == 3 * [("device-0", "device-1")]
     assert extra_bytes(third, second) == (0, 0)
@@ -36,7 +45,10 @@ def test_the_base_goes_down_once_and_training_is_as_without() -> None:
 
 
 def test_a_client_that_has_lost_the_base_is_given_it_again() -> None:
-    """Restarted without a folder, it reports so or declines a round without the base. It takes part in the last round."""
+    """Restarted without a folder, it reports so or declines a round without the base.
+
+    It takes part in the last round.
+    """
     cluster = flat_cluster(transfer_job(rounds=8, round_deadline_s=1.0))
     cluster.start()
     cluster.at(0.3, lambda: cluster.kill("device-1"))
@@ -82,8 +94,17 @@ def test_clients_that_kept_the_base_are_not_sent_it_after_the_root_was_restarted
 
 def test_an_edge_is_sent_the_base_once_for_all_its_devices() -> None:
     """One copy per edge crosses the WAN, one copy per device crosses the uplinks."""
-    given = transfer_job(architecture="hierarchical", edge_rounds=2, data=msgspec.structs.replace(job().data, num_clients=4))
-    downstream = {"device-0": "edge-0", "device-1": "edge-1", "device-2": "edge-0", "device-3": "edge-1"}
+    given = transfer_job(
+        architecture="hierarchical",
+        edge_rounds=2,
+        data=msgspec.structs.replace(job().data, num_clients=4),
+    )
+    downstream = {
+        "device-0": "edge-0",
+        "device-1": "edge-1",
+        "device-2": "edge-0",
+        "device-3": "edge-1",
+    }
     cluster = Cluster(given, {"cloud": "", "edge-0": "cloud", "edge-1": "cloud", **downstream})
     cluster.start()
     report = cluster.run()
@@ -112,7 +133,9 @@ def test_updates_are_as_large_as_without_a_base() -> None:
     for given in (job(), transfer_job()):
         cluster = flat_cluster(given)
         sent: list[Message] = []
-        cluster.lose = lambda source, target, message, sent=sent: sent.append(message) if isinstance(message, Contribution) else None  # type: ignore[misc]
+        cluster.lose = lambda source, target, message, sent=sent: (
+            sent.append(message) if isinstance(message, Contribution) else None
+        )  # type: ignore[misc]
         cluster.start()
         sizes.append([record.up_bytes for record in cluster.run().records])
     assert sizes[0] == sizes[1]

@@ -19,7 +19,10 @@ NAMES = ("avif50", "jpeg75", "webp30", "webp80/2")
 def image(channels: int) -> np.ndarray:
     """A smooth image uint8 [1, C, 48, 64]."""
     rows, columns = np.mgrid[:48, :64]
-    planes = [128 + 100 * np.sin((rows + 10 * channel) / 12) * np.cos(columns / 15) for channel in range(channels)]
+    planes = [
+        128 + 100 * np.sin((rows + 10 * channel) / 12) * np.cos(columns / 15)
+        for channel in range(channels)
+    ]
     return np.array(planes)[None].astype(np.uint8)
 
 
@@ -38,12 +41,17 @@ def test_images_become_small_and_stay_similar(name: str, channels: int) -> None:
 def test_quality_and_size_reduce_the_bytes() -> None:
     """A lower quality and a smaller image need fewer bytes."""
     noisy = np.random.default_rng(0).integers(0, 255, (1, 3, 64, 64), dtype=np.uint8)
-    sizes = [len(pack([noisy], name).frames[0]) for name in ("jpeg90", "jpeg50", "jpeg50/2", "jpeg50/4")]
+    sizes = [
+        len(pack([noisy], name).frames[0]) for name in ("jpeg90", "jpeg50", "jpeg50/2", "jpeg50/4")
+    ]
     assert sizes == sorted(sizes, reverse=True)
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("tensor", [np.ones((1, 3, 8, 8), np.float32), np.ones((1, 8), np.uint8), np.ones((2, 3, 8, 8), np.uint8)])
+@pytest.mark.parametrize(
+    "tensor",
+    [np.ones((1, 3, 8, 8), np.float32), np.ones((1, 8), np.uint8), np.ones((2, 3, 8, 8), np.uint8)],
+)
 def test_other_tensors_are_unchanged(name: str, tensor: np.ndarray) -> None:
     """Tensors that are no image pass as they are."""
     np.testing.assert_array_equal(unpack(pack([tensor], name)).tensors[0], tensor)

@@ -19,7 +19,13 @@ def test_a_range_of_255_has_steps_of_one() -> None:
     parameters = fit(values)
     assert parameters == Affine(scale=1.0, zero_point=55)
     assert to_levels(values, parameters).tolist() == [0, 55, 55, 56, 255]
-    assert from_levels(to_levels(values, parameters), parameters, FLOAT32).tolist() == [-55.0, 0.0, 0.0, 1.0, 200.0]
+    assert from_levels(to_levels(values, parameters), parameters, FLOAT32).tolist() == [
+        -55.0,
+        0.0,
+        0.0,
+        1.0,
+        200.0,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -48,7 +54,9 @@ def test_the_widest_range_saturates() -> None:
     parameters = fit(values)
     decoded = from_levels(to_levels(values, parameters), parameters, FLOAT32)
     assert np.isfinite(decoded).all()
-    assert np.abs(decoded.astype(np.float64) - values.astype(np.float64)).max() <= 0.5 * parameters.scale * (1 + 1e-6)
+    assert np.abs(
+        decoded.astype(np.float64) - values.astype(np.float64)
+    ).max() <= 0.5 * parameters.scale * (1 + 1e-6)
 
 
 def test_a_scale_that_no_tensor_has_is_malformed() -> None:

@@ -16,8 +16,12 @@ PIXELS = np.random.default_rng(0).integers(0, 256, (2, 60, 50, 3))
 
 @pytest.mark.parametrize("order", ["C", "F"])
 @pytest.mark.parametrize("axes", [(0, 1, 2, 3), (0, 3, 1, 2)])
-@pytest.mark.parametrize(("mean", "std"), [(0, 1), (0, 255), (127.5, 127.5), ((123.7, 116.3, 103.5), (58.4, 57.1, 57.4))])
-def test_an_image_takes_one_byte_for_each_value(mean: float, std: float, axes: tuple[int, ...], order: str) -> None:
+@pytest.mark.parametrize(
+    ("mean", "std"), [(0, 1), (0, 255), (127.5, 127.5), ((123.7, 116.3, 103.5), (58.4, 57.1, 57.4))]
+)
+def test_an_image_takes_one_byte_for_each_value(
+    mean: float, std: float, axes: tuple[int, ...], order: str
+) -> None:
     tensor = ((PIXELS - mean) / std).transpose(axes).astype(np.float32, order)
     payload = pack([tensor], PACKED)
     assert len(payload.frames[0]) <= tensor.size + 3 * 1024

@@ -27,13 +27,16 @@ def mask_of(size: int, *indices: int) -> np.ndarray:
         (mask_of(9, *range(8)), bytes([0xFF])),  # the zeros behind the last one are not sent
         (mask_of(8, 3), bytes([0b111])),  # w = 2: the low bits are 3, the high part is 0
         (mask_of(8, 6), bytes([0b1010])),  # w = 2: 6 = 2 + 1 * 4
-        (mask_of(16, 1, 12), bytes([0b100_1_10_01])),  # w = 2, gaps 1 and 10 = 2 + 2 * 4: 01 and 10 as they are, then 1 and 001
+        # W = 2, gaps 1 and 10 = 2 + 2 * 4: 01 and 10 as they are, then 1 and 001.
+        (mask_of(16, 1, 12), bytes([0b100_1_10_01])),
         (mask_of(1000), b""),
         (mask_of(0), b""),
     ],
 )
 def test_codes_by_hand(mask: np.ndarray, code: bytes) -> None:
-    """Masks have hand-computed codes: the w low bits of all gaps, followed by their high parts in unary."""
+    """Masks have hand-computed codes: the w low bits of all gaps, followed by their high parts in
+    unary.
+    """
     assert write_mask(mask) == code
     np.testing.assert_array_equal(read_mask(code, int(mask.sum()), mask.size), mask)
 
@@ -73,7 +76,9 @@ def test_a_random_choice_takes_little_more_than_its_entropy(density: float) -> N
         (bytes(200), 3, 1000, "are too many"),
     ],
 )
-def test_codes_that_nobody_writes_are_malformed(code: bytes, num_kept: int, size: int, words: str) -> None:
+def test_codes_that_nobody_writes_are_malformed(
+    code: bytes, num_kept: int, size: int, words: str
+) -> None:
     """A code with wrong gaps, indices or length is malformed."""
     with pytest.raises(MalformedMessage, match=words):
         read_mask(code, num_kept, size)

@@ -31,4 +31,6 @@ def test_the_frame_is_values_then_indices() -> None:
     tensor[[3, 12, 15]] = [1.0, -9.0, 4.0]
     encoded = TopKCodec(10).encode(tensor)
     assert encoded.header.parameters == Sparse(num_kept=2)
-    assert bytes(encoded.frame) == np.array([-9.0, 4.0], np.float32).tobytes() + bytes([0b1000_10_00, 0b1])
+    assert bytes(encoded.frame) == np.array([-9.0, 4.0], np.float32).tobytes() + bytes(
+        [0b1000_10_00, 0b1]
+    )

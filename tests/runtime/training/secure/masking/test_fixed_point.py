@@ -14,7 +14,13 @@ from drlctl.runtime.training.secure.masking.fixed_point import FixedPoint
 
 @pytest.mark.slow
 @settings(max_examples=60)
-@given(hnp.arrays(np.float32, st.tuples(st.integers(1, 20), st.integers(0, 5)), elements=st.floats(-1024, 1024, width=32)))
+@given(
+    hnp.arrays(
+        np.float32,
+        st.tuples(st.integers(1, 20), st.integers(0, 5)),
+        elements=st.floats(-1024, 1024, width=32),
+    )
+)
 def test_sums_are_within_half_a_unit_each(vectors: np.ndarray) -> None:
     """Each summand is rounded once. The sum is exact and never overflows."""
     code = FixedPoint(max_summands=len(vectors))
@@ -22,7 +28,9 @@ def test_sums_are_within_half_a_unit_each(vectors: np.ndarray) -> None:
     for vector in vectors:
         total = total + code.quantise(vector)
     expected = vectors.astype(np.float64).sum(axis=0)
-    np.testing.assert_allclose(code.restore(total), expected, atol=len(vectors) * 2.0**-17, rtol=1e-12)
+    np.testing.assert_allclose(
+        code.restore(total), expected, atol=len(vectors) * 2.0**-17, rtol=1e-12
+    )
 
 
 def test_by_hand() -> None:
@@ -38,6 +46,10 @@ def test_what_cannot_be_written_is_refused() -> None:
     for value in (np.nan, 2.0**15, -(2.0**15)):
         with pytest.raises(InvalidTensor):
             FixedPoint(max_summands=1).quantise(np.array([value]))
-    for bad in ({"max_summands": 0}, {"max_summands": 2**31}, {"max_summands": 1, "fraction_bits": 32}):
+    for bad in (
+        {"max_summands": 0},
+        {"max_summands": 2**31},
+        {"max_summands": 1, "fraction_bits": 32},
+    ):
         with pytest.raises(InvalidConfig):
             FixedPoint(**bad)

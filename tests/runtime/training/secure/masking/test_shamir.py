@@ -10,12 +10,26 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.secure.masking.shamir import PRIME, SECRET_BYTES, SHARE_BYTES, Share, join_shares, split_secret
+from drlctl.runtime.training.secure.masking.shamir import (
+    PRIME,
+    SECRET_BYTES,
+    SHARE_BYTES,
+    Share,
+    join_shares,
+    split_secret,
+)
 
 
 @settings(max_examples=30)
-@given(st.binary(min_size=SECRET_BYTES, max_size=SECRET_BYTES), st.integers(1, 6), st.integers(0, 4), st.integers(0, 1000))
-def test_any_threshold_of_shares_gives_the_secret(secret: bytes, threshold: int, spare: int, seed: int) -> None:
+@given(
+    st.binary(min_size=SECRET_BYTES, max_size=SECRET_BYTES),
+    st.integers(1, 6),
+    st.integers(0, 4),
+    st.integers(0, 1000),
+)
+def test_any_threshold_of_shares_gives_the_secret(
+    secret: bytes, threshold: int, spare: int, seed: int
+) -> None:
     """In any order. One share fewer is refused."""
     rng = np.random.default_rng(seed)
     shares = split_secret(secret, threshold + spare, threshold, rng.bytes)
@@ -48,12 +62,17 @@ def test_one_share_below_the_threshold_fits_every_secret() -> None:
 
 def test_shares_that_do_not_belong_together_are_refused() -> None:
     """A repeated share, shares of two secrets, a value outside the field."""
-    first, second = (split_secret(bytes([n]) * SECRET_BYTES, 3, 2, np.random.default_rng(n).bytes) for n in (1, 2))
+    first, second = (
+        split_secret(bytes([n]) * SECRET_BYTES, 3, 2, np.random.default_rng(n).bytes)
+        for n in (1, 2)
+    )
     with pytest.raises(InvalidInput, match="distinct shares"):
         join_shares([first[0], first[0]], 2)
+
     with pytest.raises(InvalidInput, match="do not give a 32-byte secret"):
         join_shares([first[0], second[1]], 2)
     with pytest.raises(InvalidInput, match="field element"):
         Share(x=1, y=b"\xff" * SHARE_BYTES)
+
     with pytest.raises(InvalidInput, match="threshold"):
         split_secret(bytes(SECRET_BYTES), 2, 3, np.random.default_rng(0).bytes)
