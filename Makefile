@@ -94,6 +94,8 @@ check: $(STAMP)  ## format, lint, types and the import rules
 	@$(BIN)/ruff format --check --quiet .
 	@echo "== ruff check"
 	@$(BIN)/ruff check .
+	@echo "== complexipy"
+	@$(BIN)/complexipy
 	@echo "== mypy"
 	@$(BIN)/mypy
 	@echo "== lint-imports"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install NVIDIA's Triton for tests/triton.py, into a folder of its own (280 MB).
+# Install NVIDIA's Triton for tests/support/live/triton.py, into a folder of its own (280 MB).
 # Usage: servers.sh BIN, with the folder of the tests' python and uv. `make servers` calls it.
 set -euo pipefail
 cd "$(dirname "$0")/.."

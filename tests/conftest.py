@@ -12,14 +12,12 @@ import sys
 import tempfile
 from collections.abc import Generator, Sequence
 from pathlib import Path
-from unittest import mock
 
 import pytest
 from hypothesis import settings
 
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
-from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.storage.files import get_cache_dir
+from tests.support.models.cache import built_model
 
 # So that only the first process compiles this project.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -40,8 +38,6 @@ settings.register_profile("quick", deadline=None, max_examples=10)
 # No time limit per example, because other load on the host can slow it down.
 settings.load_profile("any host")
 
-CACHE = get_cache_dir()
-"""Read now, because tests change the environment."""
 MAX_REPEATS = 2
 START_PROCESS = subprocess.Popen.__init__
 STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| (serve|join) .*--exit-with-parent)")
@@ -178,13 +174,6 @@ def _operators_are_parsed_once() -> None:
             functools.cache(TracedOnnxFunction.function_ir.fget)
         )
         ONNXRegistry.from_torchlib = staticmethod(functools.cache(ONNXRegistry.from_torchlib))
-
-
-@functools.cache
-def built_model() -> Path:
-    """Directory of `digits-cnn` in the user's cache. Building it takes about a minute."""
-    with mock.patch.dict(os.environ, DRLCTL_CACHE=str(CACHE), DRLCTL_MODELS=str(CACHE / "models")):
-        return ensure_model("digits-cnn")
 
 
 @pytest.fixture(scope="session")

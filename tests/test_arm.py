@@ -13,8 +13,8 @@ import pytest
 from drlctl import Client
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.inference.engine import Engine
-from tests.drlctl.processes import until
-from tests.drlctl.site.test_site import computes, free_address, running
+from tests.support.live.processes import until
+from tests.support.live.sites import computes, free_address, running
 
 PYTHON = os.environ.get("DRLCTL_TEST_ARM", "")
 

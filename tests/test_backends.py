@@ -13,10 +13,10 @@ import pytest
 
 from drlctl import Client
 from drlctl.runtime.transport.sockets import parse_port
-from tests.drlctl.processes import ENVIRONMENT, run_cli, until
-from tests.drlctl.site.test_site import LIMIT_S, environment, free_address, running
-from tests.runtime.models.onnx_files import COLOURS, EYE, write
-from tests.triton import run_triton, skip_without_triton
+from tests.support.live.processes import ENVIRONMENT, run_cli, until
+from tests.support.live.sites import LIMIT_S, environment, free_address, running
+from tests.support.live.triton import run_triton, skip_without_triton
+from tests.support.models.onnx_files import COLOURS, EYE, write
 
 NET = f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}"
 

@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -16,33 +15,13 @@ from PIL import Image
 
 import drlctl
 from drlctl.runtime.models.datasets.arrays import read_arrays
-from tests.drlctl.processes import up
-from tests.runtime.models.datasets.writers import write_cifar, write_idx
+from tests.support.docs import ROOT, TIMEOUT_S, run_example
+from tests.support.live.processes import up
+from tests.support.models.dataset_writers import write_cifar, write_idx
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[1]
 OLD_RUN = Path(__file__).parent / "experiments" / "old_run"
-TIMEOUT_S = 110
-
-
-def run_example(name: str, *arguments: str) -> str:
-    """What the script prints."""
-    command = [sys.executable, str(ROOT / "examples" / f"{name}.py"), *arguments]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
-    with tempfile.TemporaryDirectory() as folder:
-        done = subprocess.run(
-            command,
-            cwd=folder,
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            env=environment,
-            check=False,
-        )
-
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 def test_every_example_is_tested() -> None:

@@ -24,9 +24,9 @@ import pytest
 
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
-from tests.drlctl.processes import page, until
-from tests.drlctl.site.test_site import running
-from tests.runtime.models.onnx_files import COLOURS, paint, write
+from tests.support.live.processes import page, until
+from tests.support.live.sites import running
+from tests.support.models.onnx_files import COLOURS, paint, write
 
 CLUSTER = os.environ.get("DRLCTL_TEST_CLUSTER", "")
 MANIFESTS = Path(__file__).parents[1] / "examples" / "deploy" / "kubernetes"
@@ -185,7 +185,7 @@ def kill_pod(name: str) -> None:
 @pytest.fixture
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Device]:
     """Install the site as docs/deploy/kubernetes.md says, and join a device."""
-    monkeypatch.setattr("tests.runtime.live_helpers.POLL_S", 0.5)  # some conditions run kubectl
+    monkeypatch.setattr("tests.support.live.waiting.POLL_S", 0.5)  # some conditions run kubectl
     models = Path(CLUSTER, "models")
     network = write(models, f"(float[1,3,16,16] x) => (float[1,3] rgb) {{ {COLOURS} }}")
     network.rename(models / "classifier.onnx")

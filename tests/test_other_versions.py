@@ -46,10 +46,10 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller
-from tests.drlctl.bundles import make_bundle
-from tests.drlctl.processes import RESPONSE_LIMIT_S, asker, daemon, until
-from tests.runtime.node.test_process import config, serving
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
+from tests.support.live.node_thread import config, serving
+from tests.support.live.processes import RESPONSE_LIMIT_S, asker, daemon, until
+from tests.support.policies.bundles import make_bundle
 
 OLDER = b"drl%d" % (WIRE_VERSION - 1)
 NEWER = b"drl%d" % (WIRE_VERSION + 1)

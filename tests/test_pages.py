@@ -20,8 +20,8 @@ import pytest
 from PIL import Image
 
 from drlctl.operate.local_site import find_free_port
-from tests.drlctl.processes import ENVIRONMENT, until
-from tests.runtime.models.onnx_files import COLOURS, EYE, write
+from tests.support.live.processes import ENVIRONMENT, until
+from tests.support.models.onnx_files import COLOURS, EYE, write
 
 LIMIT_S = 600.0
 pytestmark = [pytest.mark.long, pytest.mark.timed, pytest.mark.timeout(2 * LIMIT_S)]

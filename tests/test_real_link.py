@@ -20,8 +20,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import ControllerReport, Decision, Outcome, StatusQuery
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.transport.session import Session
-from tests.drlctl.bundles import make_bundle
-from tests.drlctl.processes import until
+from tests.support.live.processes import until
+from tests.support.policies.bundles import make_bundle
 
 MODEL = "digits-cnn"
 IMAGE = np.zeros((1, 1, 64, 64), np.uint8)

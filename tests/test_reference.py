@@ -19,7 +19,7 @@ from docs.generate.replay_files import replays_page
 from docs.generate.scenario import keys_of, scenario_tables
 from drlctl.controller.metrics import Metrics
 from drlctl.monitoring.node_metrics import NODE_METRICS, NodeHealth
-from tests.runtime.protocol_helpers import make_device
+from tests.support.core.machines import make_device
 
 pytestmark = pytest.mark.slow
 

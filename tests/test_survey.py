@@ -25,16 +25,16 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.site_config import read_site_scenario
 from drlctl.workflows.modelling.building import add_model
-from tests.drlctl.conftest import RunHere, run_here  # noqa: F401
-from tests.experiments.studies.video.camera import draw_frames, write_detector
-from tests.runtime.models.building.test_adapted_variants import (
+from tests.support.experiments.camera import draw_frames, write_detector
+from tests.support.live.cli import RunHere, run_here  # noqa: F401
+from tests.support.models.adapted import (
     BODY,
     HALF_BLIND,
     SIGNATURE,
     add,
     colours,
 )
-from tests.runtime.models.onnx_files import EYE, PLAIN, write
+from tests.support.models.onnx_files import EYE, PLAIN, write
 
 PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
 TECHNIQUE = re.compile(r' --technique (?:"[^"]+"|\S+)')

@@ -25,7 +25,7 @@ from drlctl.runtime.messages import FitJob, NetworkSpec
 from drlctl.runtime.models.networks.factories import find_factory
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.model import build_model_job
-from tests.agents.bundles import make_bundle
+from tests.support.policies.random_bundles import make_bundle
 
 TRAP = "trap:network"
 

@@ -18,7 +18,7 @@ import onnxruntime as ort
 KIND, FILE, PORT = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
 
 if KIND == "triton":
-    with import_module("tests.triton").run_triton({"net": FILE}, PORT) as process:
+    with import_module("tests.support.live.triton").run_triton({"net": FILE}, PORT) as process:
         sys.exit(process.wait())
 
 options = ort.SessionOptions()

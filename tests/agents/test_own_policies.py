@@ -16,7 +16,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
-from tests.envs.profiles import make_observation
+from tests.support.envs.profiles import make_observation
 
 MODULE = """
 from drlctl.runtime.messages import Decision

@@ -14,7 +14,7 @@ from benchmarks.network.namespaces import why_impossible
 from benchmarks.serving.busy_site.play import Played, Reply, score_prediction
 from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict
 from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, compute_bound
-from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
+from tests.support.models.onnx_files import COLOURS, EYE, paint, write
 
 
 @pytest.mark.parametrize(

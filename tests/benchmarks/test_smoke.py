@@ -34,11 +34,11 @@ from drlctl.envs.pairing import ProfiledScenario
 from drlctl.experiments.pretraining.scenarios import DrawnScenario
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
-from tests.envs.jobs import with_job
-from tests.envs.simulation.compiled import test_job
-from tests.runtime.models.building.test_adapted_variants import BODY, SIGNATURE, add, colours
-from tests.runtime.models.learn import test_transfer
-from tests.runtime.models.onnx_files import EYE
+from tests.support.envs.jobs import with_job
+from tests.support.envs.simulated_job import JOB
+from tests.support.models.adapted import BODY, SIGNATURE, add, colours
+from tests.support.models.onnx_files import EYE
+from tests.support.models.pretrained import FACTORY, pretrained
 
 pytestmark = pytest.mark.long
 
@@ -186,14 +186,12 @@ def test_daemon(run: Run) -> None:
 
 
 def test_exits(run: Run) -> None:
-    torch.save(test_transfer.pretrained().state_dict(), "weights.pt")
+    torch.save(pretrained().state_dict(), "weights.pt")
     for number in range(120):
         file = Path("images", str(number % 2), f"{number}.png")
         file.parent.mkdir(parents=True, exist_ok=True)
         Image.new("RGB", (32, 32), (number, 200 * (number % 2), 0)).save(file)
-    assert "| trained |" in run(
-        f"exits weights.pt images --network {test_transfer.FACTORY} --epochs 1"
-    )
+    assert "| trained |" in run(f"exits weights.pt images --network {FACTORY} --epochs 1")
 
 
 def test_fleets(run: Run) -> None:
@@ -264,7 +262,7 @@ def test_sim_speed(run: Run) -> None:
 
 
 def test_tau(run: Run) -> None:
-    profiled = with_job(*resolve("tiny.toml", None), test_job.JOB)
+    profiled = with_job(*resolve("tiny.toml", None), JOB)
     assert "threshold tau" in run(
         "tau --trainings 0 --episodes 2 --hindsight 0", ensure_pair=lambda *_, **__: profiled
     )

@@ -17,7 +17,7 @@ from drlctl.runtime.training.aggregation.server_optimiser import (
     decode_state,
     encode_state,
 )
-from tests.runtime.training.updates import update_of, updates_of
+from tests.support.training.updates import update_of, updates_of
 
 ROBUST = sorted(name for name, aggregator in AGGREGATORS.items() if aggregator.robust)
 VALUES = st.floats(-100.0, 100.0, width=32)

@@ -14,8 +14,8 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.envs.features.encoder import Encoder
 from drlctl.runtime.messages import Decision, LinkView, NodeView, Observation
-from tests.agents.bundles import cost_models, make_bundle, record_observations
-from tests.envs.profiles import make_observation
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.random_bundles import cost_models, make_bundle, record_observations
 
 STATIC = {"cloud-only", "device-only", "edge-only"}
 """Policies whose decision does not depend on the observation."""

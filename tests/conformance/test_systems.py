@@ -24,7 +24,7 @@ from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
-from tests.envs.busy import busy_scenario
+from tests.support.envs.busy import busy_scenario
 
 pytestmark = pytest.mark.timed
 

@@ -26,8 +26,8 @@ from drlctl.console.completion import (
 from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.envs.scenario import list_shipped_scenarios
 from drlctl.runtime import errors
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, run_cli
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import ENVIRONMENT, run_cli
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
 
 SITE = (
     'extends = "calm"\n[topology.devices.camera]\ncount = 2\nedges = ["rack"]\n'

@@ -13,16 +13,16 @@ import pytest
 from drlctl import Client
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.errors import MissingExtra
-from tests.drlctl.processes import ENVIRONMENT, run_cli, up
-from tests.drlctl.site.test_site import environment, free_address, running
-from tests.runtime.models.building.test_adapted_variants import (
+from tests.support.live.processes import ENVIRONMENT, run_cli, up
+from tests.support.live.sites import environment, free_address, running
+from tests.support.models.adapted import (
     BODY,
     HALF_BLIND,
     SIGNATURE,
     add,
     colours,
 )
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
+from tests.support.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 SITE = """
 import sys

@@ -13,7 +13,7 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
 
 
 def measured(technique: str, num_changed: int) -> Evidence:

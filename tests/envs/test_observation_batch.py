@@ -7,8 +7,8 @@ import numpy as np
 
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
 from drlctl.runtime.messages import Trends
-from tests.envs.observations import to_observation
-from tests.envs.profiles import make_observation
+from tests.support.envs.observations import to_observation
+from tests.support.envs.profiles import make_observation
 
 BUSY = make_observation(
     device__backlog_s=0.01,

@@ -41,9 +41,9 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.workflows.environments import make_sim
-from tests.envs.busy import busy_scenario
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
+from tests.support.envs.busy import busy_scenario
+from tests.support.envs.event_driven import with_free_results, without_overheads
+from tests.support.envs.profiles import make_profile
 
 
 class Breaking(EventSystem):

@@ -14,7 +14,7 @@ from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
-from tests.envs.profiles import make_profile, with_techniques
+from tests.support.envs.profiles import make_profile, with_techniques
 
 SHIPPED = load_shipped_profile("digits-cnn")
 LINK = LinkConfig()

@@ -29,8 +29,6 @@ from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.site.site_config import apply_settings, parse_site_config, read_limits
-from tests.drlctl.bundles import make_bundle
-from tests.envs.profiles import make_observation
 from tests.kept.contents import (
     PRESENT,
     KeptDecisions,
@@ -40,8 +38,10 @@ from tests.kept.contents import (
     KeptSettings,
     plain,
 )
-from tests.runtime.models.onnx_files import paint, write
-from tests.runtime.transport.test_frames import CASES, DECISION
+from tests.support.core.messages import CASES, DECISION
+from tests.support.envs.profiles import make_observation
+from tests.support.models.onnx_files import paint, write
+from tests.support.policies.bundles import make_bundle
 
 NETWORK = """(float[1,3,16,16] x) => (float[1,2] y) {
     a = Conv<pads=[1,1,1,1]>(x, first)  b = Relu(a)  c = Conv<pads=[1,1,1,1]>(b, second)  d = Relu(c)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.drlctl.site.virtual_site import VirtualSite
+from tests.support.site.virtual_site import VirtualSite
 
 
 @pytest.fixture

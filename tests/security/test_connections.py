@@ -20,11 +20,11 @@ from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.transport.discovery import Announcer
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
-from tests.keys import allow
-from tests.runtime.core.test_reused_ids import answered
-from tests.runtime.live_helpers import wait_until
-from tests.runtime.protocol_helpers import LOGITS, computed, make_node, runs, work
-from tests.runtime.transport.test_connections import Forwarder, delivered
+from tests.support.core.devices import answered
+from tests.support.core.machines import LOGITS, computed, make_node, runs, work
+from tests.support.live.forwarder import Forwarder, delivered
+from tests.support.live.keys import allow
+from tests.support.live.waiting import wait_until
 
 PEER = OwnKey(generate_seed())
 

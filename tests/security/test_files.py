@@ -15,13 +15,13 @@ from drlctl.runtime.artifacts.fetch import fetch_file, fetch_small
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.errors import WrongContent
 from drlctl.runtime.keys.keyring import read_token
-from tests.runtime.artifacts.test_fetch import FILE, Source
+from tests.support.core.file_source import FILE, Source
 
 
 def test_a_node_refuses_a_file_with_another_hash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tests.runtime.artifacts.test_fetch.DATA", b"forged")
+    monkeypatch.setattr("tests.support.core.file_source.DATA", b"forged")
     file = replace(FILE, num_bytes=len(b"forged"))
     for fetch in (fetch_file, fetch_small):
         with pytest.raises(WrongContent, match="sha256"):

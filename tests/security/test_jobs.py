@@ -18,9 +18,9 @@ from drlctl.runtime.training.role_assignment import AssignedRole
 from drlctl.runtime.training.session import FitSession
 from drlctl.site.machine import NodeOptions
 from drlctl.workflows.jobs.site_job import hand_tau_to_policy
-from tests.runtime.training.cluster import flat_cluster, job, optimum
-from tests.runtime.training.test_invitations import JOB, hand, invitation, participant
-from tests.security.test_members import make_machine
+from tests.support.site.machines import make_machine
+from tests.support.training.cluster import flat_cluster, job, optimum
+from tests.support.training.invitations import JOB, hand, invitation, participant
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_a_trainers_host_has_no_learned_tau(tmp_path: Path) -> None:
 def test_a_round_gives_a_huge_claim_three_times_the_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     """One step takes a client halfway to its optimum."""
     monkeypatch.setattr(
-        "tests.runtime.training.cluster.examples", lambda client: 10**6 if client else 10
+        "tests.support.training.cluster.examples", lambda client: 10**6 if client else 10
     )
     cluster = flat_cluster(job(tau=TauSpec(tau=1), rounds=1))
     cluster.start()

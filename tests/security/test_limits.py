@@ -24,7 +24,8 @@ from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.sockets import Context
 from drlctl.runtime.transport.tcp import Traffic
-from tests.drlctl.monitoring.test_http_status import (
+from tests.support.docs import read_units
+from tests.support.live.raw_http import (
     TOKEN,
     Healthy,
     code_of,
@@ -32,7 +33,6 @@ from tests.drlctl.monitoring.test_http_status import (
     make_request,
     read_all,
 )
-from tests.security.test_promises import read_units
 
 
 def mib(num_bytes: int) -> str:

@@ -20,32 +20,22 @@ from drlctl.runtime.messages import (
     DeviceCall,
     FitStop,
     JoinQuery,
-    Membership,
     MembershipQuery,
     Refused,
     StatusQuery,
-    Tier,
 )
 from drlctl.runtime.messages.site import MemberKind
-from drlctl.site.machine import Machine, ensure_own_key, read_machine
+from drlctl.site.machine import ensure_own_key, read_machine
 from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import decode_token, encode_token, to_sign
-from tests.drlctl.site.test_joining import TOKEN, Site, reason
-from tests.drlctl.site.test_people import run
-from tests.drlctl.site.virtual_site import VirtualSite
+from tests.support.live.sites import run
+from tests.support.site.joining import TOKEN, Site, reason
+from tests.support.site.machines import make_machine
+from tests.support.site.virtual_site import VirtualSite
 
 WEEK_S = 7 * 86400
 KINDS = ("device", "edge", "cloud", "client", "trainer")
-
-
-def make_machine(tier: Tier) -> Machine:
-    return Machine(
-        controller_key="ab" * 32,
-        controller_host="hub",
-        controller_port=1,
-        membership=Membership(name="pi", tier=tier),
-    )
 
 
 def add_member(site: VirtualSite, kind: MemberKind) -> OwnKey:

@@ -4,32 +4,14 @@ names its tests.
 
 from __future__ import annotations
 
-import re
 import tomllib
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.docs import ROOT, read_units
+
 PROMISES: dict[str, list[str]] = tomllib.loads(
     Path(__file__).with_name("promises.toml").read_text()
 )
-
-
-def read_units() -> list[str]:
-    """The sentences, table rows and code blocks of the page, without headings, stars and the
-    targets of links.
-    """
-    text = (
-        (ROOT / "docs" / "reference" / "security.md")
-        .read_text()
-        .partition("## Report a vulnerability")[0]
-    )
-    text = re.sub(r"^#.*|^\|.*\n\|-.*|\*\*", "", text, flags=re.MULTILINE)
-    text = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", text)
-    units = []
-    for block in re.split(r"\n\n|\n- |\n(?=\|)|```", text):
-        line = " ".join(block.split()).removeprefix("- ")
-        units += [line] if line.startswith("|") else re.split(r"(?<=[.!?]) ", line)
-    return list(filter(None, units))
 
 
 def exists(test: str) -> bool:

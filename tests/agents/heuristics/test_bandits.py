@@ -10,8 +10,8 @@ from drlctl.agents.heuristics.bandits import LinearEstimate, LinUCB, MuLinUCB
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.messages import Outcome
-from tests.agents.bundles import cost_models
-from tests.envs.profiles import make_observation, make_profile, make_scenario
+from tests.support.envs.profiles import make_observation, make_profile, make_scenario
+from tests.support.policies.random_bundles import cost_models
 
 
 def test_the_estimate_is_ridge_regression() -> None:

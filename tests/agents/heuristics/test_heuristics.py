@@ -20,8 +20,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TIERS, Decision, Observation
-from tests.agents.bundles import cost_models, record_observations
-from tests.envs.profiles import (
+from tests.support.envs.profiles import (
     DEVICE_STAGE_S,
     EXIT_ENDS,
     FP32_CUT_BYTES,
@@ -33,6 +32,7 @@ from tests.envs.profiles import (
     with_files,
     with_techniques,
 )
+from tests.support.policies.random_bundles import cost_models, record_observations
 
 END = EXIT_ENDS[-1]
 EDGE_SPEED = 6.0

@@ -13,8 +13,8 @@ from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.messages import Decision
-from tests.envs.cost.test_predictor import MODEL
-from tests.envs.profiles import make_observation
+from tests.support.envs.predictions import MODEL
+from tests.support.envs.profiles import make_observation
 
 END = MODEL.exit_ends[2]
 PREDICTOR = Predictor(MODEL)

@@ -27,8 +27,8 @@ from drlctl.envs.cost.model import PER_EXIT_PATH
 from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Overheads
-from tests.agents.bundles import cost_models, make_bundle
-from tests.envs.features.test_job import TRAITS
+from tests.support.envs.job_views import TRAITS
+from tests.support.policies.random_bundles import cost_models, make_bundle
 
 
 @pytest.fixture

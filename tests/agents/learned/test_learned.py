@@ -17,8 +17,8 @@ from drlctl.agents.policy import NoDecision
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.observation_batch import RawState
-from tests.agents.bundles import cost_models, make_bundle, record_observations
-from tests.envs.profiles import make_observation
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.random_bundles import cost_models, make_bundle, record_observations
 
 NUM_RECORDED = 2000
 

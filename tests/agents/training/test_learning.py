@@ -11,8 +11,15 @@ from drlctl.agents.training.algorithms import PairedPPO, make_dqn, make_linear_s
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from tests.agents import shared_queue
-from tests.agents.shared_queue import BACKLOGS, GAMMA, SharedQueue, best_policy, costs, mean_cost
+from tests.support.policies import shared_queue
+from tests.support.policies.shared_queue import (
+    BACKLOGS,
+    GAMMA,
+    SharedQueue,
+    best_policy,
+    costs,
+    mean_cost,
+)
 
 
 def _decisions(agent: BaseAlgorithm) -> np.ndarray:

@@ -16,8 +16,8 @@ from drlctl.agents.training.algorithms import ExploringDQN, get_scorer, make_dqn
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.offload import FeatureDict
-from tests.agents import shared_queue
-from tests.agents.shared_queue import BACKLOGS, SharedQueue
+from tests.support.policies import shared_queue
+from tests.support.policies.shared_queue import BACKLOGS, SharedQueue
 
 pytestmark = pytest.mark.slow
 

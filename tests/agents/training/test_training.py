@@ -29,11 +29,10 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidInput
 from drlctl.runtime.messages import Decision
-from tests.agents.bundles import cost_models, record_observations
-from tests.agents.scenarios import short_scenario
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.policies.random_bundles import cost_models, record_observations
+from tests.support.policies.short_scenarios import SMALL_PPO, short_scenario
 
-SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
 SMALL_DQN = DQNConfig(
     buffer_size=2000, learning_starts=100, batch_size=32, gradient_steps=1, learning_rate=0.02
 )

@@ -31,27 +31,13 @@ from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.envs.make import resolve
-from drlctl.envs.objective import Objective
-from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.profiling.profile import Profile
-from tests.agents.bundles import cost_models, make_bundle
-from tests.agents.scenarios import short_scenario
-from tests.envs.jobs import with_job
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.compiled.test_job_view import BESIDE
-
-
-def scenario() -> Scenario:
-    """A short scenario that rewards a decrease of the training loss."""
-    return msgspec.structs.replace(short_scenario(30), objective=Objective(loss_drop=3.0))
-
-
-def scenario_and_profile() -> tuple[Scenario, Profile]:
-    """The scenario and its profile, with a training job."""
-    return with_job(scenario(), make_profile(scenario()), BESIDE)
+from tests.support.envs.simulated_job import BESIDE
+from tests.support.policies.random_bundles import cost_models, make_bundle
+from tests.support.policies.short_scenarios import scenario_and_profile
 
 
 def run(

@@ -12,10 +12,9 @@ from drlctl.agents.training.folder import BUNDLE_NAME
 from drlctl.agents.training.train import train
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.inference.batching import BatchingConfig
-from tests.agents.bundles import cost_models
-from tests.agents.scenarios import short_scenario
-from tests.agents.training.test_training import SMALL_PPO
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.policies.random_bundles import cost_models
+from tests.support.policies.short_scenarios import SMALL_PPO, short_scenario
 
 
 @pytest.mark.slow

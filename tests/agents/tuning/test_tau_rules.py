@@ -14,7 +14,7 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner, coordinate_search
 from drlctl.envs.job_config import make_fixed_tau
 from drlctl.envs.observation_batch import JOB_ROW, RawState
-from tests.agents.training.test_training_beside import scenario_and_profile
+from tests.support.policies.short_scenarios import scenario_and_profile
 
 
 def after_round(number: int, loss: float) -> RawState:

@@ -14,9 +14,9 @@ from stable_baselines3.common.vec_env import VecFrameStack, VecNormalize
 import drlctl
 from drlctl.agents.own_policies import import_policies
 from drlctl.runtime.errors import InvalidInput
-from tests.envs.jobs import with_job
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.compiled import test_job_view
+from tests.support.envs.jobs import with_job
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.simulated_job import BESIDE, make_job_scenario
 
 pytestmark = pytest.mark.slow
 
@@ -28,10 +28,8 @@ pytestmark = pytest.mark.slow
 def test_the_file_decides_as_the_agent_in_its_environment(
     tmp_path: Path, algorithm: str, has_job: bool, view: Any
 ) -> None:
-    scenario = test_job_view.scenario()
-    scenario, profile = with_job(
-        scenario, make_profile(scenario), test_job_view.BESIDE if has_job else None
-    )
+    scenario = make_job_scenario()
+    scenario, profile = with_job(scenario, make_profile(scenario), BESIDE if has_job else None)
     env = gymnasium.make(
         "drlctl/OffloadSim-v1", scenario=scenario, profile=profile, view=view
     ).unwrapped

@@ -17,9 +17,9 @@ from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.messages import Decision
-from tests.agents.bundles import cost_models
-from tests.agents.scenarios import short_scenario
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.policies.random_bundles import cost_models
+from tests.support.policies.short_scenarios import short_scenario
 
 NUM_ENVS, NUM_REQUESTS = 8, 40
 

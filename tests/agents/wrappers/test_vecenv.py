@@ -19,8 +19,8 @@ from drlctl.envs.features.encoder import Features
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput
-from tests.agents.scenarios import short_scenario
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.policies.short_scenarios import short_scenario
 
 NUM_ENVS, NUM_REQUESTS = 4, 20
 

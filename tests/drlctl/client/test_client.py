@@ -11,8 +11,8 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from drlctl.client.client import Client
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import up
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import up
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

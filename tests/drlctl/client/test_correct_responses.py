@@ -14,11 +14,12 @@ from PIL import ExifTags, Image
 from drlctl.client.client import Client
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.operate.test_own_models import node
-from tests.runtime.live_helpers import wait_for_all_tiers
-from tests.runtime.models.onnx_files import COLOURS, EYE, arrays, paint, write
-from tests.runtime.node.test_process import serving
+from tests.support.live.cli import RunHere
+from tests.support.live.node_thread import serving
+from tests.support.live.own_models import node
+from tests.support.live.waiting import wait_for_all_tiers
+from tests.support.models.detectors import write_detector
+from tests.support.models.onnx_files import COLOURS, EYE, arrays, paint, write
 
 pytestmark = pytest.mark.timed
 
@@ -54,25 +55,6 @@ def served(
 def _own_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each test has another net.onnx."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-
-
-def write_detector(folder: Path) -> None:
-    """A detector with the metadata of Ultralytics, whose only box is around all red pixels of its
-    input of 64 x 64.
-    """
-    body = """a = Conv(x, redness)  b = Relu(a)  mask = Conv(b, one)
-        columns = ReduceMax<axes=[2], keepdims=0>(mask)  rows = ReduceMax<axes=[3], keepdims=0>(mask)  sides = Concat<axis=1>(columns, rows)
-        sizes = MatMul(sides, ones)  sums = MatMul(sides, places)  lengths = Max(sizes, tiny)  centres = Div(sums, lengths)
-        found = ReduceMax<axes=[1, 2]>(sides)  other = Sub(found, found)  y = Concat<axis=1>(centres, sizes, other, found)"""
-    weights = {
-        "redness": np.float32([1, -1, 0]).reshape(1, 3, 1, 1),
-        "one": np.ones((1, 1, 1, 1), np.float32),
-        "ones": np.ones((64, 1), np.float32),
-        "places": np.arange(64, dtype=np.float32)[:, None] + 0.5,
-        "tiny": np.float32(1e-6),
-    }
-    metadata = {"task": "detect", "names": "{0: 'pear', 1: 'tomato'}", "imgsz": "[64, 64]"}
-    write(folder, f"(float[1,3,64,64] x) => (float[1,6,1] y) {{ {body} }}", metadata, **weights)
 
 
 def test_boxes_have_names_and_the_coordinates_of_the_image(

@@ -30,12 +30,12 @@ from drlctl.client.onnx.backoff import Backoff
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.operate.test_own_models import node
-from tests.drlctl.processes import until
-from tests.runtime.live_helpers import wait_for_all_tiers
-from tests.runtime.models.onnx_files import write
-from tests.runtime.node.test_process import serving
+from tests.support.live.cli import RunHere
+from tests.support.live.node_thread import serving
+from tests.support.live.own_models import node
+from tests.support.live.processes import until
+from tests.support.live.waiting import wait_for_all_tiers
+from tests.support.models.onnx_files import write
 
 GRAPH = (
     "(float[1,3,H,W] x, float gain) => (float[1,3,H,W] y, float[1,3,H,W] z) { y = Mul(x, w)  z ="

@@ -22,7 +22,7 @@ from drlctl.runtime.errors import (
     InvalidTensor,
 )
 from drlctl.runtime.messages import TensorSpec
-from tests.runtime.models.datasets.test_sounds import RATE_HZ, save_sound
+from tests.support.models.sounds import RATE_HZ, save_sound
 
 IDS, MASK = np.arange(12).reshape(3, 4), np.ones((3, 4), dtype=np.int64)
 

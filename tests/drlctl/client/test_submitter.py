@@ -30,11 +30,11 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
 from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
+from tests.support.live.node_thread import serving
 
 # `host` is a fixture.
-from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401
-from tests.drlctl.processes import until, use_home
-from tests.runtime.node.test_process import serving
+from tests.support.live.own_models import CLASSES, INPUTS, LABELS, add, node
+from tests.support.live.processes import until, use_home
 
 pytestmark = pytest.mark.timed
 

@@ -10,7 +10,13 @@ from msgspec.structs import replace
 from drlctl.controller.candidate import Candidate
 from drlctl.controller.holdings import GATHER_S
 from drlctl.policy.named_policies import NamedPolicy
-from tests.drlctl.harness import digest_of, heuristic_bundle, released, supervised, true_model
+from tests.support.policies.harness import (
+    digest_of,
+    heuristic_bundle,
+    released,
+    supervised,
+    true_model,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -35,9 +35,9 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.site.machine import NodeOptions
 from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
-from tests.drlctl.bundles import make_bundle
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import (
+from tests.support.envs.profiles import make_observation
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import (
     RESPONSE_LIMIT_S,
     Asker,
     DaemonProcess,
@@ -46,7 +46,7 @@ from tests.drlctl.processes import (
     run_joined,
     until,
 )
-from tests.envs.profiles import make_observation
+from tests.support.policies.bundles import make_bundle
 
 pytestmark = pytest.mark.timed
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,23 +22,17 @@ from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.messages.health import Condition
 from drlctl.workflows.jobs.site_job import SiteJob
-from tests.drlctl.bundles import make_bundle
-from tests.drlctl.harness import device_of, heuristic_bundle, released, supervised, true_model
-from tests.drlctl.processes import page
+from tests.support.live.processes import page
+from tests.support.policies.bundles import make_bundle
+from tests.support.policies.harness import (
+    device_of,
+    heuristic_bundle,
+    released,
+    supervised,
+    true_model,
+)
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
-
-
-@pytest.fixture
-def browser() -> Iterator[Any]:
-    playwright = pytest.importorskip("playwright.sync_api", reason="needs the extra `ci`")
-    if (chromium := shutil.which("chromium")) is None:
-        pytest.skip("needs chromium on the PATH")
-    with (
-        playwright.sync_playwright() as driver,
-        contextlib.closing(driver.chromium.launch(executable_path=chromium)) as started,
-    ):
-        yield started
 
 
 def test_a_point_has_the_figures_of_its_step() -> None:

@@ -12,7 +12,7 @@ from drlctl.controller.shares import MAX_SPENT_S, PERIOD_S, TimeShares
 from drlctl.controller.supervisor import MAX_DEVICES
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import DeviceReport
-from tests.drlctl.harness import (
+from tests.support.policies.harness import (
     Harness,
     device_of,
     digest_of,

@@ -21,23 +21,18 @@ from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import (
-    ControllerReport,
     DeviceReport,
     NodeReport,
-    NodeTelemetry,
     Outcome,
     ReleaseView,
 )
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
-from tests.drlctl.harness import device_of, heuristic_bundle, released, supervised
+from tests.support.policies.harness import device_of, heuristic_bundle, released, supervised
+from tests.support.site.supervision import EMPTY, OWN
 
-EMPTY = DeviceReport(
-    name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=()
-)
 BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
-OWN = ControllerReport(request_id=1, pid=1, stopping=False)
 
 
 def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float) -> None:

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.controller.recorder import REQUESTS_NAME, Recorded, Recorder, read_by_device
-from tests.drlctl.harness import Harness, supervised
-from tests.drlctl.processes import until
+from tests.support.live.processes import until
+from tests.support.policies.harness import Harness, supervised
 
 
 def read_recorded(folder: Path, number: int) -> list[Recorded]:

@@ -23,41 +23,17 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.operate.founding import prepare_controller
 from drlctl.policy.model_policy import REFUSAL
-from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
+from drlctl.runtime.messages import DeviceReport, ReleaseView
 from drlctl.site.releases import ReleaseFolder, RolloutState
-from tests.drlctl.bundles import make_bundle
-from tests.drlctl.harness import device_of, digest_of, heuristic_bundle, released, true_model
-
-
-def version(name: str) -> LoadedRelease:
-    return released(heuristic_bundle(made_at=name), version=name)
-
-
-def number_of(loaded: LoadedRelease) -> int:
-    return loaded.release.number
-
-
-def started(present: LoadedRelease) -> Supervisor:
-    supervisor = Supervisor(present, Metrics(lambda: True))
-    supervisor.tick(-GATHER_S)
-    return supervisor
-
-
-def hear(supervisor: Supervisor, at_s: float, **holding: LoadedRelease) -> None:
-    """Each named node holds one release. Those whose names begin with `edge` are servers."""
-    for name, loaded in holding.items():
-        view = ReleaseView(present=number_of(loaded), held=(number_of(loaded),))
-        if name.startswith("edge"):
-            supervisor.read_node(
-                Sender(name.encode()), NodeReport(name=name, tier="edge", release=view), at_s
-            )
-        else:
-            supervisor.read(
-                Sender(name.encode()),
-                DeviceReport(name=name, emulated=False, nodes=(), links=(), ended=(), release=view),
-                at_s,
-            )
-    supervisor.tick(at_s)
+from tests.support.policies.bundles import make_bundle
+from tests.support.policies.harness import (
+    device_of,
+    digest_of,
+    heuristic_bundle,
+    released,
+    true_model,
+)
+from tests.support.site.supervision import hear, number_of, started, version
 
 
 def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> None:

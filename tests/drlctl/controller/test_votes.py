@@ -22,7 +22,7 @@ from drlctl.controller.votes import (
     Vote,
     compute_vote,
 )
-from tests.drlctl.controller.fleet import MISS_COST, Device, Honest, idle, run
+from tests.support.site.fleet import MISS_COST, Device, Honest, idle, run
 
 
 @pytest.mark.parametrize(

@@ -20,10 +20,10 @@ from PIL import Image
 
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
-from tests.drlctl.frontends import counting_device
-from tests.drlctl.frontends.images import LIMIT_S
-from tests.drlctl.operate.test_live_releases import Built, versions  # noqa: F401  # a fixture
-from tests.drlctl.processes import daemon, run_joined, until
+from tests.support.live import counting_device
+from tests.support.live.processes import daemon, run_joined, until
+from tests.support.models.tomato_images import LIMIT_S
+from tests.support.models.versions import Built
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
@@ -68,7 +68,7 @@ def take_calls(pid: int, file: Path) -> Counter[str]:
 
 
 def test_an_offloaded_request_stays_within_the_call_budget(
-    versions: tuple[Built, Built],  # noqa: F811
+    versions: tuple[Built, Built],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import signal
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,72 +17,20 @@ from msgspec.structs import replace
 from drlctl.client.client import Client
 from drlctl.frontends.frigate.detector import FrigateConfig
 from drlctl.frontends.frigate.protocol import to_image
-from drlctl.frontends.frigate.server import FrigateServer
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.launch import launch_node
-from tests.drlctl.frontends.conftest import device_config
-from tests.drlctl.frontends.images import LIMIT_S, tomato
-from tests.drlctl.operate.test_own_models import node
-from tests.drlctl.processes import ENVIRONMENT, until
-from tests.runtime.node.test_process import serving
+from tests.support.live.frigate import FLOATS, READY, detector, plugin_for
+from tests.support.live.http_device import device_config
+from tests.support.live.node_thread import serving
+from tests.support.live.own_models import node
+from tests.support.live.processes import ENVIRONMENT, until
+from tests.support.models.tomato_images import LIMIT_S, tomato
 
 pytestmark = pytest.mark.timed
 
 FOUND = [1, 1, 8 / 64, 16 / 64, 40 / 64, 32 / 64]
 """Class, score, y1, x1, y2, x2."""
-FLOATS = tomato().transpose(2, 0, 1)[None] / np.float32(255)
-READY = {"model_available": True, "model_loaded": True}
-
-
-class Plugin:
-    """A REQ socket that asks as Frigate does."""
-
-    def __init__(self, socket: zmq.Socket[bytes]) -> None:
-        self.socket = socket
-
-    def ask(self, header: dict[str, Any], *content: bytes) -> bytes:
-        self.socket.send_multipart([json.dumps(header).encode(), *content])
-        (reply,) = self.socket.recv_multipart()
-        return reply
-
-    def handshake(self, name: str = "tomatoes.onnx") -> Any:
-        return json.loads(self.ask({"model_request": True, "model_name": name}))
-
-    def detect(
-        self, tensor: np.ndarray = FLOATS, model_type: str = "yologeneric"
-    ) -> list[list[float]]:
-        """The rows that are not zeros."""
-        reply = self.ask(
-            {"shape": tensor.shape, "dtype": tensor.dtype.name, "model_type": model_type},
-            tensor.tobytes(),
-        )
-        return [row for row in np.frombuffer(reply, np.float32).reshape(20, 6).tolist() if any(row)]
-
-
-@contextlib.contextmanager
-def plugin_for(address: str) -> Iterator[Plugin]:
-    with zmq.Context() as context, context.socket(zmq.REQ) as socket:
-        socket.setsockopt(zmq.RCVTIMEO, int(LIMIT_S * 1000))
-        socket.setsockopt(zmq.LINGER, 0)
-        socket.connect(address)
-        yield Plugin(socket)
-
-
-@contextlib.contextmanager
-def detector(device: str, timeout_s: float = 9.0, **settings: Any) -> Iterator[Plugin]:
-    with Client(device) as client:
-        server = FrigateServer(
-            FrigateConfig(listen="tcp://127.0.0.1:*", timeout_s=timeout_s, **settings), client
-        )
-        thread = threading.Thread(target=server.run)
-        thread.start()
-        try:
-            with plugin_for(server.address) as plugin:
-                yield plugin
-        finally:
-            server.stop()
-            thread.join()
 
 
 def test_every_form_of_a_frame_gives_the_same_row(device: str) -> None:

@@ -25,10 +25,10 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.drlctl.frontends.test_frigate import READY, detector
-from tests.drlctl.operate.test_own_models import node
-from tests.runtime.models import onnx_files
-from tests.runtime.node.test_process import serving
+from tests.support.live.frigate import READY, detector
+from tests.support.live.node_thread import serving
+from tests.support.live.own_models import node
+from tests.support.models import onnx_files
 
 ROWS = Path(__file__).with_name("frigate_rows.json")
 HEIGHT, WIDTH, NUM_CELLS = 64, 96, 126

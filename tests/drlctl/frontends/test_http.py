@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import http.client
 import json
 import shutil
 import socket
@@ -28,18 +27,21 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
-from tests.drlctl.controller.test_dashboard import browser  # noqa: F401  # a fixture
-from tests.drlctl.frontends.conftest import device_config, serving_http
-from tests.drlctl.frontends.images import CORNERS, LIMIT_S, as_png, tomato
-from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
-from tests.drlctl.processes import daemon, run_joined, until, up
+from tests.support.live.http_device import (
+    GOOD,
+    IMAGES,
+    NUMBERS,
+    X,
+    ask,
+    device_config,
+    serving_http,
+)
+from tests.support.live.processes import daemon, run_joined, until, up
+from tests.support.models.tomato_images import CORNERS, LIMIT_S, as_png, tomato
 
 pytestmark = pytest.mark.timed
 
-IMAGES = "/v2/models/tomatoes/infer"
-NUMBERS = "/v2/models/net/infer"
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
-X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
 
 
 @pytest.fixture(scope="module")
@@ -52,24 +54,6 @@ def frontend(models: dict[str, Path]) -> Iterator[str]:
 @pytest.fixture
 def triton() -> Any:
     return pytest.importorskip("tritonclient.http", reason="needs the extra `dev`")
-
-
-def ask(
-    place: str, path: str, body: Any = None, headers: dict[str, str] | None = None
-) -> tuple[int, Any]:
-    """The status and the JSON of the response. A dict is sent as JSON, and no body by GET."""
-    with contextlib.closing(http.client.HTTPConnection(place, timeout=LIMIT_S)) as connection:
-        connection.request(
-            "GET" if body is None else "POST",
-            path,
-            json.dumps(body) if isinstance(body, dict) else body,
-            headers or {},
-        )
-        response = connection.getresponse()
-        text = response.read()
-        return response.status, json.loads(
-            text[: int(response.getheader(api.JSON_LENGTH, len(text)))]
-        )
 
 
 def curl(*arguments: object) -> Any:
@@ -181,7 +165,6 @@ def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
     ]
 
 
-GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
 BINARY = json.dumps({"inputs": [X | {"parameters": {"binary_data_size": 12}}]}).encode()
 REFUSED = {
     "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
@@ -462,7 +445,7 @@ def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
 @pytest.mark.long
 def test_the_live_page_answers_a_image_and_another_page_cannot(
     running: Any, frontend: str, browser: Any
-) -> None:  # noqa: F811
+) -> None:
     page = browser.new_page()
     page.goto(running.ready["page"])
     page.set_input_files("#try input", SEVEN)

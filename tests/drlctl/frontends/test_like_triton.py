@@ -22,12 +22,11 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.drlctl.frontends.conftest import serving_http
-from tests.drlctl.frontends.images import LIMIT_S
-from tests.drlctl.frontends.test_http import ask
-from tests.drlctl.operate.test_own_models import node
-from tests.runtime.models import onnx_files
-from tests.triton import run_triton, skip_without_triton
+from tests.support.live.http_device import ask, serving_http
+from tests.support.live.own_models import node
+from tests.support.live.triton import run_triton, skip_without_triton
+from tests.support.models import onnx_files
+from tests.support.models.tomato_images import LIMIT_S
 
 triton = pytest.importorskip("tritonclient.http", reason="needs the extra `dev`")
 pytestmark = pytest.mark.timed

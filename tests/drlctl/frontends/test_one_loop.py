@@ -32,12 +32,11 @@ from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.media.images import read_header
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
-from tests.drlctl.frontends.conftest import device_config, serving_http
-from tests.drlctl.frontends.images import LIMIT_S, as_png, tomato
-from tests.drlctl.frontends.test_http import GOOD, IMAGES, NUMBERS, ask
-from tests.drlctl.monitoring.test_http_status import Healthy
-from tests.drlctl.processes import until
-from tests.runtime.node.test_process import serving
+from tests.support.live.http_device import GOOD, IMAGES, NUMBERS, ask, device_config, serving_http
+from tests.support.live.node_thread import serving
+from tests.support.live.processes import until
+from tests.support.live.raw_http import Healthy
+from tests.support.models.tomato_images import LIMIT_S, as_png, tomato
 
 pytestmark = pytest.mark.timed
 

@@ -25,10 +25,9 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from tests.drlctl.frontends.conftest import serving_http
-from tests.drlctl.frontends.test_http import ask
-from tests.runtime.models.added.test_texts import declare
-from tests.runtime.models.onnx_files import arrays, write
+from tests.support.live.http_device import ask, serving_http
+from tests.support.models.onnx_files import arrays, write
+from tests.support.models.texts import declare
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "red", "green"]
 INPUTS = [TensorType(name=name, dtype="int64", shape=(1, None)) for name in TOKEN_INPUTS]

@@ -25,11 +25,11 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.media import video
 from drlctl.runtime.media.video import follow_frames, hide_password, read_frames
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.frontends.conftest import device_config
-from tests.drlctl.frontends.images import LIMIT_S, tomato
-from tests.runtime.node.test_process import serving
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
+from tests.support.live.cli import RunHere
+from tests.support.live.http_device import device_config
+from tests.support.live.node_thread import serving
+from tests.support.models.tomato_images import LIMIT_S, tomato
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
 

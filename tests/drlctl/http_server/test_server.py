@@ -18,13 +18,7 @@ from drlctl.http_server.connection import MAX_HEADER_BYTES, HttpRequest, HttpRes
 from drlctl.http_server.server import HttpServer
 
 # A fixture.
-from tests.drlctl.monitoring.test_http_status import (
-    certificate,
-    connect,
-    from_file,
-    make_request,
-    read_all,
-)  # noqa: F401
+from tests.support.live.raw_http import connect, echo, from_file, make_request, read_all
 
 
 def test_it_stops_without_an_error_while_a_page_follows_a_stream(
@@ -43,17 +37,8 @@ def test_it_stops_without_an_error_while_a_page_follows_a_stream(
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-async def echo(request: HttpRequest) -> HttpResponse:
-    if request.path == "/bug":
-        raise ZeroDivisionError
-    body = request.path.encode() + request.headers.get("x", "").encode()
-    while part := await request.connection.read(request):
-        body += part
-    return HttpResponse(body)
-
-
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:  # noqa: F811
+def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:
     used = certificate if has_tls else None
     body = random.randbytes(3_000_000)
     with (

@@ -16,17 +16,16 @@ from drlctl.http_server import stranger_budget
 from drlctl.http_server.connection import OVERHEAD_S, HttpConnection
 from drlctl.http_server.stranger_budget import BURST_S, StrangerBudget
 from drlctl.monitoring.http_status import HttpStatus
-from tests.drlctl.http_server.test_server import echo
-from tests.drlctl.monitoring.test_http_status import (
+from tests.support.live.raw_http import (
     TOKEN,
     Healthy,
-    certificate,
     connect,
+    echo,
     from_file,
     make_request,
     read_all,
-)  # noqa: F401
-from tests.runtime.live_helpers import wait_until
+)
+from tests.support.live.waiting import wait_until
 
 AUTHORIZATION = f"Authorization: Bearer {TOKEN}"
 CHUNKED = make_request("/status", "Transfer-Encoding: chunked")
@@ -46,7 +45,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_tiny_chunks_after_a_refusal_are_not_parsed_and_the_connection_ends(
-    certificate: Path,  # noqa: F811
+    certificate: Path,
     monkeypatch: pytest.MonkeyPatch,
     has_tls: bool,
 ) -> None:

@@ -23,8 +23,7 @@ from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
-from tests.drlctl.controller.test_many_devices import EMPTY, OWN
-from tests.drlctl.controller.test_rollouts import hear, number_of, started, version
+from tests.support.site.supervision import EMPTY, OWN, hear, number_of, started, version
 
 
 @pytest.mark.parametrize(

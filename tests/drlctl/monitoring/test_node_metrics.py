@@ -16,8 +16,7 @@ from drlctl.runtime.core.node_spec import CLOUD, Plan
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
-from tests.drlctl.processes import RESPONSE_LIMIT_S, DaemonProcess, page, run_joined, until
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,
@@ -25,6 +24,7 @@ from tests.runtime.protocol_helpers import (
     make_node,
     submit,
 )
+from tests.support.live.processes import RESPONSE_LIMIT_S, DaemonProcess, page, run_joined, until
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
 

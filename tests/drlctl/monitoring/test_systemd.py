@@ -11,7 +11,13 @@ from unittest.mock import Mock
 import pytest
 
 from drlctl.monitoring.systemd import _read_watchdog_period_s, counts_as_started, notify_systemd
-from tests.drlctl.processes import ENVIRONMENT, START_LIMIT_S, DaemonProcess, run_joined, until
+from tests.support.live.processes import (
+    ENVIRONMENT,
+    START_LIMIT_S,
+    DaemonProcess,
+    run_joined,
+    until,
+)
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs on Linux only")
 

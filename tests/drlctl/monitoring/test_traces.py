@@ -14,7 +14,7 @@ import pytest
 
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
-from tests.drlctl.processes import daemon, run_joined
+from tests.support.live.processes import daemon, run_joined
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="needs the extra otel")
 
@@ -24,7 +24,7 @@ from drlctl.client.client import Client
 from drlctl.monitoring.traces import Traces, build_spans, resolve_endpoint
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Breakdown, Outcome
-from tests.drlctl.processes import START_LIMIT_S
+from tests.support.live.processes import START_LIMIT_S
 
 Receiver = tuple[str, list[tuple[str, Any]]]
 """Its URL, and the spans that it got, each with `service/name`."""

@@ -19,7 +19,7 @@ from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.drlctl.bundles import make_bundle
+from tests.support.policies.bundles import make_bundle
 
 pytestmark = pytest.mark.live
 

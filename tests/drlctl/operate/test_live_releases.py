@@ -7,7 +7,7 @@ import io
 import json
 import urllib.request
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 from unittest import mock
 
 import numpy as np
@@ -15,7 +15,6 @@ import pytest
 from msgspec.structs import replace
 from PIL import Image
 
-from drlctl.agents.learned.bundle import Bundle
 from drlctl.client.client import Client
 from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import PagesConfig
@@ -52,47 +51,16 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.site.members import edit_members
 from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, order_rollback
 from drlctl.site.site_config import read_site_scenario
-from tests.drlctl.bundles import pretrained_bundle
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import daemon, run_joined, until
-from tests.drlctl.site.test_site import NO_IMAGE_CODECS
-from tests.keys import allow
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
-from tests.runtime.node.test_process import serving
+from tests.support.live.cli import RunHere
+from tests.support.live.keys import allow
+from tests.support.live.node_thread import serving
+from tests.support.live.processes import daemon, run_joined, until
+from tests.support.live.sites import NO_IMAGE_CODECS
+from tests.support.models.onnx_files import COLOURS, PLAIN, paint, write
+from tests.support.models.versions import Built
+from tests.support.policies.bundles import pretrained_bundle
 
 pytestmark = pytest.mark.slow
-
-
-class Built(NamedTuple):
-    folder: Path
-    version: str
-    bundle: Bundle
-
-
-@pytest.fixture(scope="module")
-def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
-    """Two classifiers of colours with one name, for images of different sizes.
-
-    Red is `c` for the first, and `x` for the second.
-    """
-    built = []
-    for side, colours, head in (
-        (16, {"a": "blue", "b": "lime", "c": "red"}, EYE[:, ::-1]),
-        (24, {"x": "red", "y": "lime", "z": "blue"}, EYE),
-    ):
-        folder = tmp_path_factory.mktemp("version")
-        file = write(
-            folder,
-            f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head)"
-            " }",
-            head=head.copy(),
-        )
-        options = ModelOptions(
-            data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN)
-        )
-        model = build_spec(add_spec(str(file), options), folder)
-        built.append(Built(model, load_manifest(model).version, pretrained_bundle(model)))
-    return built[0], built[1]
 
 
 @pytest.fixture

@@ -28,9 +28,9 @@ from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.keys import allow
-from tests.runtime.live_helpers import wait_until
-from tests.runtime.node.test_process import serving
+from tests.support.live.keys import allow
+from tests.support.live.node_thread import serving
+from tests.support.live.waiting import wait_until
 
 MODEL, DEADLINE_S = "digits-cnn", 30.0
 ON_EDGE = Decision(model=MODEL, variant="fp32", cuts=(0, 7), exit=2)

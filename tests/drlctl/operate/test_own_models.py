@@ -10,10 +10,7 @@ import shutil
 from collections.abc import Callable
 from itertools import combinations_with_replacement
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-import onnx
 import pytest
 from msgspec.structs import replace
 
@@ -23,67 +20,26 @@ from drlctl.operate.status import build_status
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import list_stored_files
-from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, list_names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
-from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.storage.files import get_models_dir, write_json
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from drlctl.workflows.modelling.building import add_model, build_model
+from drlctl.workflows.modelling.building import build_model
 from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.workflows.profiles.test_files import MINE
-from tests.runtime.live_helpers import wait_for_all_tiers
-from tests.runtime.node.test_process import serving
+from tests.support.envs.recordings import MINE
+from tests.support.live.cli import RunHere
+from tests.support.live.node_thread import serving
+from tests.support.live.own_models import INPUTS, LABELS, add, node
+from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = pytest.mark.timed
-
-CLASSES = ("red", "green", "blue")
-INPUTS = np.tile(np.eye(3, dtype=np.float32), (10, 1))
-LABELS = np.arange(30) % 3
-
-
-@pytest.fixture(autouse=True)
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host without models, whose cache and data have separate folders."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("DRLCTL_CACHE", raising=False)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
-
-
-def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path:
-    """Add the model `net`, whose class is its largest input.
-
-    Each `order` of its hidden values is as right.
-    """
-    model = onnx.parser.parse_model(
-        '<ir_version: 8, opset_import: ["": 17]> net (float[1,3] x) => (float[1,3] y)'
-        "{ a = MatMul(x, first)  b = Relu(a)  y = MatMul(b, last) }"
-    )
-    mix = np.eye(3, dtype=np.float32)[list(order)]
-    model.graph.initializer.extend(
-        [
-            onnx.numpy_helper.from_array(mix, "first"),
-            onnx.numpy_helper.from_array(5 * mix.T, "last"),
-        ]
-    )
-    onnx.save(model, "net.onnx")
-    np.savez("net.npz", x=INPUTS, labels=labels, classes=np.array(CLASSES))
-    return Path(add_model("net.onnx", ModelOptions(data="net.npz"), ignore_progress).directory)
-
-
-def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
-    return NodeConfig(
-        name=tier, tier=tier, model_dirs=(str(folder),), upstream=upstream, topology=Topology()
-    )
 
 
 @pytest.mark.parametrize("behind", ["edge", "cloud"])

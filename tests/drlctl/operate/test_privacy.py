@@ -14,7 +14,7 @@ from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.profiling.profile import load_profile, save_profile
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
 
 
 def with_few_test_images(

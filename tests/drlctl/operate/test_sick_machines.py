@@ -22,7 +22,7 @@ from drlctl.runtime.host.child import Process
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
-from tests.drlctl.processes import daemon, page, run_cli, run_joined, until
+from tests.support.live.processes import daemon, page, run_cli, run_joined, until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

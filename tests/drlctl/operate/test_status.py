@@ -12,8 +12,7 @@ from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, Decision, StatusReport
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.transport.sockets import Context
-from tests.drlctl.processes import DaemonProcess
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,
@@ -21,6 +20,7 @@ from tests.runtime.protocol_helpers import (
     make_node,
     submit,
 )
+from tests.support.live.processes import DaemonProcess
 
 CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})
 

@@ -15,9 +15,9 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from drlctl.site.folder import RELEASES_NAME, find_site_dir, get_temporary_site_dir, occupy
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
-from tests.drlctl.site.test_site import NO_IMAGE_CODECS
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import START_LIMIT_S, run_cli, until, up, use_home
+from tests.support.live.sites import NO_IMAGE_CODECS
 
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 

@@ -14,14 +14,13 @@ from typer.testing import CliRunner
 from drlctl.cli import app
 from drlctl.envs.cost.model import list_allowed_decisions
 from drlctl.envs.make import resolve
-from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.scenario import load_scenario
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
 from drlctl.policy.pretrained import make_general_policy, pack_pretrained_bundle
 from drlctl.runtime.artifacts.losses import (
     Allowance,
-    Evidence,
     estimate_agreement,
     find_techniques,
     name_choice,
@@ -34,38 +33,20 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_site_config
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     decision,
     make_device,
     received,
     runs,
     submit,
-    tiny_manifest,
 )
+from tests.support.policies.lossy import EVIDENCE, EXACT, INT8, OWN, scenario_of
 
-FULL = replace(
-    tiny_manifest().variants["fp32"], accuracy=dict.fromkeys(("validation", "test"), (0.5, 1.0))
-)
-EVIDENCE = Evidence(
-    techniques=("int8",), num_examples=600, num_changed=0, saved_time=0.9, saved_traffic=0
-)
-OWN = replace(
-    tiny_manifest(),
-    variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)},
-    evidence={"int8": EVIDENCE},
-)
-"""A user's model whose int8 is tempting: ten times as fast, and as accurate."""
-EXACT = decision((3, 3))
-INT8 = replace(EXACT, variant="int8")
 ALLOWED_VARIANTS = [
     (Allowance(), "fp32"),
     (Allowance(degrades=False), "fp32"),
     (Allowance(techniques=("int8",)), "int8"),
 ]
-
-
-def scenario_of(settings: list[str]) -> Scenario:
-    return load_scenario("local", settings=settings)
 
 
 def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:

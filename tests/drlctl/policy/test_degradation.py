@@ -29,9 +29,9 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
-from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
-from tests.runtime.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
-from tests.runtime.protocol_helpers import make_device, make_spec, runs, submit
+from tests.support.core.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
+from tests.support.core.machines import make_device, make_spec, runs, submit
+from tests.support.policies.lossy import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
 
 TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
 LADDER = replace(

@@ -15,20 +15,13 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle, pack_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.cost.training_job import JobTraits
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile
 from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation
-from drlctl.runtime.node.config import NodeConfig
-from tests.drlctl.bundles import make_bundle, make_cost_model
-from tests.envs.profiles import make_observation
-from tests.runtime.protocol_helpers import tiny_manifest
-
-MANIFEST = replace(
-    tiny_manifest(), model="digits-cnn", num_stages=7, exit_ends=make_cost_model().exit_ends
-)
-DEVICE = NodeConfig(name="device", tier="device")
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.bundles import make_bundle, make_cost_model
+from tests.support.policies.device_traits import DEVICE, MANIFEST, TRAITS
 
 
 def start(bundle: Bundle) -> RunningPolicy:
@@ -71,7 +64,6 @@ def test_damaged_policies_and_those_of_other_models_are_refused() -> None:
             PolicyLoader(DEVICE).load(policy_spec, files, MANIFEST, 2.0)
 
 
-TRAITS = JobTraits(taus=(1, 5, 20), tau=5, step_s=0.1, up_bytes=300_000.0, initial_loss=2.0)
 VIEW = JobView(
     num_rounds=3, tau=5, num_steps=4, since_s=0.6, last_round_s=0.9, loss=1.0, loss_drop=0.25, outstanding_bytes=0.0, tau_due=True
 )  # fmt: skip

@@ -21,7 +21,8 @@ from drlctl.envs.cost.ranges import LinkRange
 from drlctl.policy.drift import DriftWatch, compare_link_times
 from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, LinkView, NodeTelemetry
 from drlctl.runtime.profiling.profile import Cores
-from tests.drlctl.harness import (
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.harness import (
     Harness,
     device_of,
     heuristic_bundle,
@@ -31,7 +32,6 @@ from tests.drlctl.harness import (
     supervised,
     true_model,
 )
-from tests.envs.profiles import make_observation
 
 
 def beyond(supervisor: Supervisor, name: str = "device") -> dict[str, float]:

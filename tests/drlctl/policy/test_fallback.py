@@ -11,7 +11,7 @@ from drlctl.policy.fallback import load_fallback
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.storage.files import write_json
-from tests.drlctl.bundles import make_cost_model
+from tests.support.policies.bundles import make_cost_model
 
 
 @pytest.fixture

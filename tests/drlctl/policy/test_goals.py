@@ -28,9 +28,8 @@ from drlctl.runtime.messages.goals import AuditView, GoalView
 from drlctl.runtime.node.features.audits import MAX_DELAY, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
-from tests.runtime.core.device.test_idle import run
-from tests.runtime.protocol_helpers import (
+from tests.support.core.idle import run
+from tests.support.core.machines import (
     computed,
     decision,
     make_device,
@@ -39,6 +38,7 @@ from tests.runtime.protocol_helpers import (
     sent,
     submit,
 )
+from tests.support.policies.lossy import EVIDENCE, EXACT, INT8, OWN, scenario_of
 
 AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")
 TIGHT_S = 0.02

@@ -29,9 +29,9 @@ from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.player import _AllowedPolicy
-from tests.drlctl.policy.test_pretrained import MANIFEST, speeds
-from tests.drlctl.processes import until
-from tests.envs.profiles import make_observation
+from tests.support.envs.profiles import make_observation
+from tests.support.live.processes import until
+from tests.support.policies.speeds import MANIFEST, speeds
 
 SEEN = make_observation(model=MANIFEST.model, deadline_s=2.0, uplink__delay_s=0.03)
 CRASH, FORBIDDEN, NONSENSE, EXIT, HANG = range(100, 105)

@@ -21,7 +21,6 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.drift import PROBE_EVERY, PROBE_S
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import pack_pretrained_bundle
-from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.messages import (
@@ -31,36 +30,28 @@ from drlctl.runtime.messages import (
     NodeTelemetry,
     Outcome,
     Pong,
-    Speed,
     Tier,
     Work,
 )
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from tests.drlctl.harness import released
-from tests.envs.profiles import make_observation
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     decision,
     make_device,
     received,
     runs,
     sent,
     submit,
-    tiny_manifest,
 )
-
-MANIFEST: Manifest = tiny_manifest()
-"""It takes 31 ms on the host that built it."""
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.harness import released
+from tests.support.policies.speeds import MANIFEST, speeds
 
 
 @cache
 def bundle() -> Bundle:
     return pack_pretrained_bundle(build_manifest_profile(MANIFEST))
-
-
-def speeds(slowdown: float, version: str = MANIFEST.version) -> dict[str, Speed]:
-    return {version: Speed((("fp32", slowdown),), decoding=slowdown)}
 
 
 def hear(device: DeviceMachine, at_s: float, **slowdowns: float) -> None:

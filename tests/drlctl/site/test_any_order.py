@@ -30,8 +30,8 @@ from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 from drlctl.site.follower import RunningMember
 from drlctl.site.machine import save_machine
 from drlctl.site.members import Members, edit_members
-from tests.drlctl.site.virtual_site import VirtualMachine, VirtualSite
-from tests.runtime.faults.seeds import seeds
+from tests.support.faults.seeds import seeds
+from tests.support.site.virtual_site import VirtualMachine, VirtualSite
 
 pytestmark = pytest.mark.slow
 
@@ -362,7 +362,7 @@ def load_ledger_by_wall_clock(path: Path) -> Ledger:
 
 FAULTS = {
     "limits belong to a release": (
-        ("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released),
+        ("tests.support.site.virtual_site.decode_limits", lambda _, released: released),
         "laxer",
         1,
     ),
@@ -372,7 +372,7 @@ FAULTS = {
         6,
     ),
     "accounts trust the clock": (
-        ("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock),
+        ("tests.support.site.virtual_site.load_ledger", load_ledger_by_wall_clock),
         "forgotten traffic",
         2,
     ),

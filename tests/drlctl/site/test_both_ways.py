@@ -17,8 +17,8 @@ from drlctl.cli import app
 from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError
-from tests.drlctl.processes import until, up, use_home
-from tests.drlctl.site.test_site import (
+from tests.support.live.processes import until, up, use_home
+from tests.support.live.sites import (
     LIMIT_S,
     NO_IMAGE_CODECS,
     SEVEN,

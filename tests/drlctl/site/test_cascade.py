@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from drlctl.operate.local_site import find_free_port
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, page, until, up
-from tests.runtime.models.colour_classifier import PALETTE, draw_photo, write_classifier
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import ENVIRONMENT, page, until, up
+from tests.support.models.colour_classifier import PALETTE, draw_photo, write_classifier
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 

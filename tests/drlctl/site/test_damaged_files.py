@@ -27,9 +27,9 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.site.local_nodes import format_node_address
 from drlctl.site.machine import ask_membership, read_machine
 from drlctl.site.releases import ReleaseFolder
-from tests.drlctl.processes import until
-from tests.drlctl.site.test_site import LIMIT_S, free_address
-from tests.runtime.models.onnx_files import arrays, write
+from tests.support.live.processes import until
+from tests.support.live.sites import LIMIT_S, free_address
+from tests.support.models.onnx_files import arrays, write
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 READY = '"ready":'

@@ -26,10 +26,10 @@ from drlctl.runtime.messages.route_map import MAX_EDGES
 from drlctl.site.members import edit_members, get_token_id, read_members
 from drlctl.site.registry import EXPIRY_S
 from drlctl.site.tokens import decode_token, to_sign
-from tests.drlctl.processes import run_cli, until
-from tests.drlctl.site.test_site import LIMIT_S, environment, free_address, running
-from tests.drlctl.site.virtual_site import VirtualMachine, VirtualSite
-from tests.runtime.models.onnx_files import COLOURS, write
+from tests.support.live.processes import run_cli, until
+from tests.support.live.sites import LIMIT_S, environment, free_address, running
+from tests.support.models.onnx_files import COLOURS, write
+from tests.support.site.virtual_site import VirtualMachine, VirtualSite
 
 pytestmark = pytest.mark.slow
 

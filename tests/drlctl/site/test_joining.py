@@ -10,13 +10,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from drlctl.commands.join import _enrol
-from drlctl.operate.founding import find_edge_address, issue_token, prepare_node, prepare_site
+from drlctl.operate.founding import find_edge_address, prepare_node, prepare_site
 from drlctl.operate.joined_node import configure_pages, make_node_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Holder, Keyring, read_allowed
 from drlctl.runtime.messages import (
-    JoinQuery,
     Membership,
     MembershipQuery,
     NodeReport,
@@ -26,7 +25,6 @@ from drlctl.runtime.messages import (
     StatusQuery,
     Tier,
 )
-from drlctl.runtime.messages.site import MemberKind
 from drlctl.site.first_boot import FirstBoot
 from drlctl.site.follower import RunningMember
 from drlctl.site.machine import (
@@ -40,74 +38,14 @@ from drlctl.site.machine import (
 )
 from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
-from drlctl.site.tokens import Token, decode_token, encode_token, to_sign
+from drlctl.site.tokens import decode_token, encode_token
 from drlctl.workflows.jobs.machines import select_machines
-
-TOKEN = Token("device", bytes(range(32)), ("10.0.0.1", "fd00::1"), 7003, bytes(32))
-
-
-class Site:
-    """A site's folder with a registry, and the keys of the machines that have joined."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        prepare_site(folder, hosts=["hub"])
-        self.registry = Registry(folder)
-        self.keys: dict[str, OwnKey] = {}
-
-    def token(self, tier: MemberKind = "device", valid_s: float = 60.0, uses: int = 1) -> Token:
-        return decode_token(issue_token(self.folder, tier, valid_s, uses)[0])
-
-    def join(
-        self, token: Token, name: str, key: OwnKey | None = None, claimed: str = ""
-    ) -> Membership | Refused:
-        key = key or OwnKey(generate_seed())
-        query = JoinQuery(
-            request_id=7,
-            name=name,
-            key=claimed or key.public,
-            proof=key.sign(to_sign(token.key.public)),
-        )
-        reply = self.registry.answer(
-            Holder(name="token", key=token.key.public, roles=("invited",)), query, b"", ""
-        )
-        if isinstance(reply, Membership):
-            self.keys[reply.name] = key
-        return reply
-
-    def start(
-        self,
-        name: str,
-        tier: Tier,
-        source: str = "",
-        place: Place | None = None,
-        is_exact: bool = False,
-    ) -> Membership:
-        """Join if needed, and ask as a running node does."""
-        if name not in self.keys:
-            self.join(self.token(tier), name)
-        query = MembershipQuery(request_id=1, place=place, is_exact=is_exact, number=0)
-        reply = self.registry.answer(
-            Holder(name=name, key=self.keys[name].public, roles=("peer",)),
-            query,
-            name.encode(),
-            source,
-        )
-        assert isinstance(reply, Membership)
-        return reply
-
-    def roles(self) -> dict[str, tuple[str, ...]]:
-        return {holder.name: holder.roles for holder in read_allowed(self.folder / "keys")}
+from tests.support.site.joining import TOKEN, Site, reason
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Site:
     return Site(tmp_path / "site")
-
-
-def reason(reply: Membership | Refused) -> str:
-    assert isinstance(reply, Refused), reply
-    return reply.message
 
 
 def peers(membership: Membership | Refused) -> dict[str, tuple[str, ...]]:

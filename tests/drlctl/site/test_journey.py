@@ -23,9 +23,9 @@ from drlctl.operate.founding import issue_token
 from drlctl.runtime.messages import Speed
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.training.measured_site import read_timelines
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import until
-from tests.drlctl.site.test_site import LIMIT_S, SEVEN, computes, free_address, running
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import until
+from tests.support.live.sites import LIMIT_S, SEVEN, computes, free_address, running
 
 SETTINGS = (
     "objective.error=7",

@@ -14,8 +14,8 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.releases import order_rollback
-from tests.drlctl.processes import until
-from tests.drlctl.site.test_site import (
+from tests.support.live.processes import until
+from tests.support.live.sites import (
     LIMIT_S,
     NO_IMAGE_CODECS,
     SEVEN,

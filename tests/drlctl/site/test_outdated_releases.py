@@ -30,10 +30,10 @@ from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedPol
 from drlctl.runtime.errors import DrlctlError, InvalidBundle
 from drlctl.site.releases import ReleaseFolder, RolloutState, read_site_key
 from drlctl.site.site_config import read_site_scenario
-from tests.drlctl.bundles import make_bundle, make_cost_model, pretrained_bundle
-from tests.drlctl.policy.test_device_policy import DEVICE, MANIFEST, TRAITS
-from tests.envs.profiles import make_observation
 from tests.kept.contents import KEPT, PRESENT
+from tests.support.envs.profiles import make_observation
+from tests.support.policies.bundles import make_bundle, make_cost_model, pretrained_bundle
+from tests.support.policies.device_traits import DEVICE, MANIFEST, TRAITS
 
 MODEL = PRESENT / "model"
 

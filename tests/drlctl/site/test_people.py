@@ -6,10 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner, Result
 
 from drlctl import Client
-from drlctl.cli import app
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
@@ -17,12 +15,8 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, from_this_host
-from tests.drlctl.processes import daemon, run_joined, until, use_home
-from tests.drlctl.site.test_site import NO_IMAGE_CODECS
-
-
-def run(*arguments: object) -> Result:
-    return CliRunner().invoke(app, list(map(str, arguments)))
+from tests.support.live.processes import daemon, run_joined, until, use_home
+from tests.support.live.sites import NO_IMAGE_CODECS, run
 
 
 def is_answered(session: Session) -> bool:

@@ -21,7 +21,7 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.site.calls import CallAnswerer
 from drlctl.site.player import StepEpisode, pack_value
 from drlctl.site.relay import Relay
-from tests.drlctl.processes import until
+from tests.support.live.processes import until
 
 CALL = DeviceCall(request_id=1, device="pi", caller=7)
 ANSWER = DeviceReply(request_id=1)

@@ -6,15 +6,12 @@ import contextlib
 import json
 import shutil
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from drlctl.client.client import Client
 from drlctl.operate.founding import issue_token
-from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.transport.session import Session
@@ -23,46 +20,16 @@ from drlctl.site.machine import ensure_own_key, join
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import Token
-from tests.drlctl.processes import ENVIRONMENT, run_cli, until
-
-SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
-LIMIT_S = 60.0
-NO_IMAGE_CODECS = "codecs=[]"
-"""A setting that saves seconds, because a release measures each codec on each model."""
-
-
-def free_address() -> str:
-    return f"tcp://127.0.0.1:{find_free_port()}"
-
-
-def environment(home: Path) -> dict[str, str]:
-    return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine")}
-
-
-@contextlib.contextmanager
-def running(home: Path, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """A command on the machine with this home folder. Its log is `home/log`."""
-    home.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "drlctl", *arguments]
-    env = ENVIRONMENT | environment(home) | variables
-    with (
-        (home / "log").open("a") as log,
-        subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=log, text=True, env=env
-        ) as process,
-    ):
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def computes(client: Client, decision: str) -> bool:
-    """Whether the device answers with this decision."""
-    try:
-        return client.infer(SEVEN, decision=decision, deadline_s=10.0).prediction == "7"
-    except DrlctlError:
-        return False
+from tests.support.live.processes import run_cli, until
+from tests.support.live.sites import (
+    LIMIT_S,
+    NO_IMAGE_CODECS,
+    SEVEN,
+    computes,
+    environment,
+    free_address,
+    running,
+)
 
 
 def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:

@@ -60,8 +60,8 @@ from drlctl.site.site_config import (
     read_site_config,
     read_site_scenario,
 )
-from tests.drlctl.conftest import RunHere
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, write
+from tests.support.live.cli import RunHere
+from tests.support.models.onnx_files import COLOURS, EYE, PLAIN, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("description")]
 

@@ -13,8 +13,8 @@ from drlctl.cli import app
 from drlctl.client.client import Client
 from drlctl.client.responses import DeadlineMissed, Overloaded
 from drlctl.operate.local_site import find_free_port
-from tests.drlctl.processes import until, up
-from tests.drlctl.site.test_site import NO_IMAGE_CODECS, SEVEN
+from tests.support.live.processes import until, up
+from tests.support.live.sites import NO_IMAGE_CODECS, SEVEN
 
 SLO_S = 0.000001
 

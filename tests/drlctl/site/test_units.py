@@ -10,7 +10,7 @@ from drlctl.commands.options import list_goal_settings
 from drlctl.operate.publishing import change_site_config
 from drlctl.runtime.messages.goals import Goals
 from drlctl.site.site_config import parse_site_config
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
 
 
 def test_values_take_units() -> None:

@@ -25,8 +25,8 @@ import pytest
 
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.storage.files import read_file_state
-from tests.drlctl.processes import ENVIRONMENT, page, until
-from tests.runtime.models.onnx_files import write
+from tests.support.live.processes import ENVIRONMENT, page, until
+from tests.support.models.onnx_files import write
 
 pytestmark = [pytest.mark.long, pytest.mark.timed]
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from drlctl.envs.scenario import load_scenario
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import run_cli
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import run_cli
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 

@@ -21,8 +21,7 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import make_general_policy, measure_reference
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.playground import Controls, Playground
-from tests.drlctl.controller.test_dashboard import browser  # noqa: F401  # a fixture
-from tests.drlctl.processes import page, until, up
+from tests.support.live.processes import page, until, up
 
 LOCAL = PagesConfig(address="127.0.0.1:0")
 HOSTILE = (
@@ -104,7 +103,7 @@ def test_the_trained_agent_returns_after_a_heuristic(tmp_path: Path, digits_mode
 @pytest.mark.timed
 def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_budget(
     browser: Any, tmp_path: Path
-) -> None:  # noqa: F811
+) -> None:
     def wait_for(place: str, least_bytes_per_s: float, most_bytes_per_s: float) -> None:
         def is_shown() -> bool:
             point = running.read_snapshot()["points"][-1]

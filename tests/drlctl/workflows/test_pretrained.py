@@ -18,8 +18,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from tests.conftest import built_model
-from tests.drlctl.bundles import pretrained_bundle
+from tests.support.models.cache import built_model
+from tests.support.policies.bundles import pretrained_bundle
 
 
 @pytest.fixture(scope="module")

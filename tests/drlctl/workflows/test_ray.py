@@ -15,8 +15,8 @@ from drlctl.envs.scenario import override_settings
 from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.training.policy_training import Trained, Training, train_part
-from tests.agents.scenarios import short_scenario
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.policies.short_scenarios import short_scenario
 
 
 def train_until_the_loss(part: Part, progress: Progress) -> Trained:

@@ -28,8 +28,8 @@ from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
-from tests.envs.cost.regret import regret
-from tests.envs.profiles import make_deep_profile, make_fixed_scenario, make_profile
+from tests.support.envs.profiles import make_deep_profile, make_fixed_scenario, make_profile
+from tests.support.envs.regret import regret
 
 MODEL = build_cost_model(make_profile(), make_fixed_scenario())
 

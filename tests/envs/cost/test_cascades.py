@@ -17,7 +17,8 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Cores
-from tests.envs.profiles import (
+from tests.support.envs.event_driven import run_episode
+from tests.support.envs.profiles import (
     DEVICE_STAGE_S,
     HEAD_S,
     make_fixed_scenario,
@@ -26,7 +27,6 @@ from tests.envs.profiles import (
     with_cores,
     with_files,
 )
-from tests.envs.simulation.event_driven.episodes import run_episode
 
 SCENARIO = replace(make_fixed_scenario(), codecs=(), lossy=LossyConfig(agreement=0.99))
 PROFILE = with_cascade(make_profile(SCENARIO))

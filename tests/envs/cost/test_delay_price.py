@@ -11,7 +11,7 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import Objective
 from drlctl.envs.observation_batch import RawState
-from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
+from tests.support.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
 WEIGHTS = Objective(latency_per_s=3.0, miss=99.0, error=1.0)
 MODEL = replace(

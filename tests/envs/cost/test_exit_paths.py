@@ -14,8 +14,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
-from tests.envs.cost.regret import regret
-from tests.envs.profiles import (
+from tests.support.envs.profiles import (
     DEVICE_STAGE_S,
     HEAD_S,
     HEADER_BYTES,
@@ -27,6 +26,7 @@ from tests.envs.profiles import (
     make_rich_profile,
     with_techniques,
 )
+from tests.support.envs.regret import regret
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from tests.envs.profiles import (
+from tests.support.envs.profiles import (
     EXIT_ENDS,
     HEADER_BYTES,
     make_fixed_scenario,

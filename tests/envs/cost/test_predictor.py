@@ -22,8 +22,9 @@ from drlctl.runtime.core.routes import estimate_finish_s, make_leg
 from drlctl.runtime.energy.model import RadioPower, RadioStates, estimate_request_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Cores, Overheads, Profile
-from tests.envs.observations import to_observation
-from tests.envs.profiles import (
+from tests.support.envs.observations import to_observation
+from tests.support.envs.predictions import MODEL, PREDICTOR, predicted
+from tests.support.envs.profiles import (
     HEADER_BYTES,
     make_fixed_scenario,
     make_observation,
@@ -35,22 +36,11 @@ from tests.envs.profiles import (
     with_techniques,
 )
 
-MODEL = build_cost_model(make_profile(), make_fixed_scenario())
-PREDICTOR = Predictor(MODEL)
 # Constants of the profile for the arithmetic below.
 BASE_S, UPLINK_OVERHEAD_S, WAN_OVERHEAD_S = 0.002, 0.001, 0.0015
 RESULT_BYTES = HEADER_BYTES + 40
 UPLINK_DOWN, WAN_DOWN = 2_500_000, 12_500_000
 ALL_DEVICE_S, HEAD_S = 0.054, 0.001
-
-
-def predicted(
-    p: int, q: int, observation: Observation, exit: int = 2, variant: str = "fp32"
-) -> dict[str, float]:
-    """One decision's prediction, by field name."""
-    index = MODEL.find(Decision(model="digits-cnn", variant=variant, cuts=(p, q), exit=exit))
-    prediction = PREDICTOR.predict_one(observation)
-    return {name: float(getattr(prediction, name)[index]) for name in prediction.__struct_fields__}
 
 
 def test_a_late_acknowledgement_lengthens_the_queue_of_the_uplink() -> None:

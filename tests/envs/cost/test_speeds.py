@@ -16,8 +16,8 @@ from drlctl.envs.scenario import Techniques, load_scenario
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import TIERS, NodeTelemetry, Speed, Tier
 from drlctl.runtime.profiling.reference import NUM_UNKNOWN_PREDICTIONS, build_manifest_profile
-from tests.envs.profiles import with_techniques
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
+from tests.support.envs.profiles import with_techniques
 
 REFERENCE = build_manifest_profile(tiny_manifest())
 SCENARIO = load_scenario("local").replace_model(REFERENCE.model)

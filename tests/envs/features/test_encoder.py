@@ -25,8 +25,8 @@ from drlctl.envs.features.encoder import (
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 from drlctl.runtime.messages import Observation, Trends
-from tests.envs.observations import to_observation
-from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
+from tests.support.envs.observations import to_observation
+from tests.support.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
 MODEL = msgspec.structs.replace(
     build_cost_model(make_profile(), make_fixed_scenario()), queue_factors=(1.0, 1.0, 1.0)

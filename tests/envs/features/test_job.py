@@ -13,15 +13,10 @@ from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 from drlctl.envs.observation_batch import JOB_ROWS, RawState, make_job_column
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import JobView
-from tests.envs.busy import busy_scenario
-from tests.envs.observations import job_view, to_observation
-from tests.envs.profiles import make_profile
-
-TRAITS = JobTraits(taus=(1, 5, 20), tau=5, step_s=0.1, up_bytes=300_000, initial_loss=2.0)
-VIEW = JobView(
-    num_rounds=3, tau=5, num_steps=4, since_s=0.6, last_round_s=0.9, loss=1.0, loss_drop=0.25, drift=0.4, outstanding_bytes=0.0,
-    tau_due=True,
-)  # fmt: skip
+from tests.support.envs.busy import busy_scenario
+from tests.support.envs.job_views import TRAITS, VIEW
+from tests.support.envs.observations import job_view, to_observation
+from tests.support.envs.profiles import make_profile
 
 
 def encoder(traits: JobTraits | None = TRAITS) -> Encoder:

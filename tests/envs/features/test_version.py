@@ -10,8 +10,8 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import Encoder, get_schema
 from drlctl.envs.observation_batch import RAW_FIELDS, RawState, make_job_column
 from drlctl.runtime.energy.model import RadioPower, RadioStates
-from tests.envs.features.test_job import TRAITS, VIEW
-from tests.envs.profiles import make_fixed_scenario, make_profile
+from tests.support.envs.job_views import TRAITS, VIEW
+from tests.support.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
     "7": [167.43163, 15419.82, 324.28533],

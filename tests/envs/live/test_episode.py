@@ -13,7 +13,7 @@ from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.workload import BACKGROUND_ID, draw_requests
 from drlctl.runtime.messages import Decision, Submit
-from tests.envs.profiles import make_observation
+from tests.support.envs.profiles import make_observation
 
 DECISION = Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2)
 CONGESTED = load_scenario("congested")

@@ -24,7 +24,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
-from tests.runtime.models.output_networks import unlabelled_images
+from tests.support.models.output_networks import unlabelled_images
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 SEED = 5
@@ -50,7 +50,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
         unlabelled_images(tmp_path / "images"), settings=Settings(prediction_type="map")
     )
     directory = build_spec(
-        add_spec("tests.runtime.models.output_networks:Segmenter", options), tmp_path / "cache"
+        add_spec("tests.support.models.output_networks:Segmenter", options), tmp_path / "cache"
     )
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)

@@ -34,7 +34,7 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.workflows.environments import make_live_devices
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.waiting import wait_until
 
 pytestmark = pytest.mark.timed
 

@@ -23,8 +23,8 @@ from drlctl.envs.scenario import Scenario, load_scenario, override_settings
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
-from tests.envs.jobs import measured
-from tests.envs.simulation.compiled.test_job import JOB
+from tests.support.envs.jobs import measured
+from tests.support.envs.simulated_job import JOB
 
 pytestmark = pytest.mark.live
 

@@ -19,8 +19,8 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Overheads
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from tests.envs.profiles import make_profile, make_scenario
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
+from tests.support.envs.profiles import make_profile, make_scenario
 
 QUIET, BUSY = Overheads(base_s=0.002, uplink_s=0.001, wan_s=0.0015), Overheads(base_s=1.06)
 

@@ -22,8 +22,8 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Overheads
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.environments import make_sim
-from tests.envs.busy import busy_scenario, without_admission
-from tests.envs.profiles import make_fixed_scenario, make_profile
+from tests.support.envs.busy import busy_scenario, without_admission
+from tests.support.envs.profiles import make_fixed_scenario, make_profile
 
 
 def with_edge(**changes: Any) -> Scenario:

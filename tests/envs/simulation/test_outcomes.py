@@ -13,9 +13,9 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.messages import Breakdown, Decision, Outcome
-from tests.envs.busy import busy_scenario, without_admission
-from tests.envs.observations import to_observation
-from tests.envs.profiles import make_profile, make_rich_profile, with_techniques
+from tests.support.envs.busy import busy_scenario, without_admission
+from tests.support.envs.observations import to_observation
+from tests.support.envs.profiles import make_profile, make_rich_profile, with_techniques
 
 SEED = 7
 

@@ -10,8 +10,8 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.variation import compute_background_job_s, draw_episode_scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.core.topology import LinkConfig
-from tests.envs.busy import busy_scenario
-from tests.envs.profiles import make_profile
+from tests.support.envs.busy import busy_scenario
+from tests.support.envs.profiles import make_profile
 
 REAL = LinkConfig(emulated=False)
 SCENARIO = replace(

@@ -14,7 +14,7 @@ from drlctl.experiments.results.columns import (
     tabulate_records,
 )
 from drlctl.experiments.results.difference import compute_difference
-from tests.experiments.results.test_records import make_record
+from tests.support.experiments.records import make_record
 
 
 def with_costs(costs: dict[tuple[int, int], float]) -> Results:

@@ -26,11 +26,8 @@ from drlctl.experiments.studies.techniques.effects import (
     measure_setting,
 )
 from drlctl.runtime.storage.files import encode_json
-from tests.experiments.results.test_records import make_record
-from tests.experiments.studies.policies.test_summarise import summary_of
-
-OLD_RUN = Path(__file__).parents[1] / "old_run"
-"""A saved run on `profiled_scenarios.toy_scenario`, with its summary."""
+from tests.support.experiments.records import OLD_RUN, make_record
+from tests.support.experiments.summaries import summary_of
 
 
 def test_every_field_has_its_metric() -> None:

@@ -13,33 +13,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.experiments.results.records import Record, RecordWriter, read_records
+from drlctl.experiments.results.records import RecordWriter, read_records
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Breakdown
-from tests.experiments.scenarios import SPLIT
-
-
-def make_record(**changes: object) -> Record:
-    """A record with these fields changed."""
-    record = Record(
-        run="r",
-        scenario="toy",
-        system="live",
-        policy="edge-only",
-        seed=1,
-        request_id=0,
-        arrival_s=0.5,
-        status="ok",
-        decision=SPLIT,
-        decision_label=SPLIT.label(),
-        latency_s=0.1,
-        deadline_s=0.3,
-        breakdown=Breakdown(compute_s=(0.1, 0.0, 0.0)),
-        correct=True,
-        cost=0.4,
-        cost_terms={"latency": 0.4},
-    )
-    return msgspec.structs.replace(record, **changes)
+from tests.support.experiments.records import make_record
 
 
 def test_what_is_written_is_read(tmp_path: Path) -> None:
@@ -103,7 +79,7 @@ def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
     path = tmp_path / "records.jsonl"
     program = (
         "import sys; from pathlib import Path\n"
-        "from tests.experiments.results.test_records import make_record\n"
+        "from tests.support.experiments.records import make_record\n"
         "from drlctl.experiments.results.records import RecordWriter\n"
         "writer = RecordWriter(Path(sys.argv[1]))\n"
         "number = 0\n"

@@ -11,7 +11,7 @@ import pytest
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.experiments.results.runs import collect_versions, create_run, lock_run, open_run
 from drlctl.runtime.errors import InvalidInput
-from tests.experiments.scenarios import toy_scenario
+from tests.support.experiments.toy_system import toy_scenario
 
 NOON = datetime(2026, 1, 2, 12, 0, 0, tzinfo=UTC)
 

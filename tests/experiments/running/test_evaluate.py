@@ -23,8 +23,8 @@ from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
-from tests.envs.profiles import make_observation, make_profile, make_scenario
-from tests.experiments.scenarios import (
+from tests.support.envs.profiles import make_observation, make_profile, make_scenario
+from tests.support.experiments.toy_system import (
     EDGE,
     EXIT_ENDS,
     NUM_EXAMPLES,
@@ -36,7 +36,7 @@ from tests.experiments.scenarios import (
     toy_policies,
     toy_scenario,
 )
-from tests.runtime.host.test_keep_awake import linux
+from tests.support.host import linux
 
 SCENARIO = toy_scenario()
 

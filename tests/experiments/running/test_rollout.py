@@ -10,7 +10,7 @@ from drlctl.envs.system import SystemStep
 from drlctl.experiments.running.rollout import OnDevice, run_episode
 from drlctl.runtime.errors import InvalidInput, SystemFailure
 from drlctl.runtime.messages import Decision
-from tests.experiments.scenarios import (
+from tests.support.experiments.toy_system import (
     DEVICE,
     EDGE,
     Breaking,

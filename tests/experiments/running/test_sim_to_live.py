@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.running.sim_to_live import compare_sim_to_live
-from tests.experiments.results.test_records import make_record
+from tests.support.experiments.records import make_record
 
 
 def test_errors_by_hand() -> None:

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import (
 )
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.errors import UnknownModel
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
 
 TINY = replace(tiny_manifest(), images=ImageInput())
 

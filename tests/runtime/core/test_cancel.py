@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Cancel, Failure
-from tests.runtime.exact_site import JOB_S, PLACES, ExactSite
-from tests.runtime.protocol_helpers import (
+from tests.support.core.exact_site import JOB_S, PLACES, ExactSite
+from tests.support.core.machines import (
     decision,
     make_device,
     make_node,

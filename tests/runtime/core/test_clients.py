@@ -21,7 +21,7 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.node.build import Machine
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -7,9 +7,9 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.runtime.exact_site import JOB_S, ON_DEVICE, PLACES, ExactSite
-from tests.runtime.faults.network import DEVICE, EDGE
-from tests.runtime.protocol_helpers import image
+from tests.support.core.exact_site import JOB_S, ON_DEVICE, PLACES, ExactSite
+from tests.support.core.machines import image
+from tests.support.faults.network import DEVICE, EDGE
 
 TOO_SHORT_S = JOB_S / 2
 LIMITS = {

@@ -24,7 +24,7 @@ from drlctl.runtime.messages import (
     Work,
     extract_client,
 )
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -30,7 +30,7 @@ from drlctl.runtime.messages import (
     Tier,
     Work,
 )
-from tests.keys import allow
+from tests.support.live.keys import allow
 
 DECISION = Decision(model="m", variant="fp32", cuts=(0, 0), exit=0)
 SUBMIT = Submit(request_id=1, model="m", deadline_s=1.0)

@@ -8,9 +8,9 @@ from drlctl.runtime.core.events import Note
 from drlctl.runtime.core.plugins import RequestHook
 from drlctl.runtime.core.request import Attempt, Request, Response
 from drlctl.runtime.messages import Decision
-from tests.runtime.exact_site import IN_CLOUD, ON_DEVICE, PLACES, ExactSite
-from tests.runtime.faults.network import CLOUD
-from tests.runtime.protocol_helpers import LOGITS, computed, make_device, runs, sent, submit
+from tests.support.core.exact_site import IN_CLOUD, ON_DEVICE, PLACES, ExactSite
+from tests.support.core.machines import LOGITS, computed, make_device, runs, sent, submit
+from tests.support.faults.network import CLOUD
 
 
 class Repeater(RequestHook[Request]):

@@ -23,7 +23,7 @@ from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import make_session_ids
-from tests.runtime.protocol_helpers import decision
+from tests.support.core.machines import decision
 
 ASKS: list[Callable[[int], Submit | Work | Cancel]] = [
     lambda id: Submit(request_id=id, model="tiny", deadline_s=1.0),

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.core.events import Event, Instruction, Run, Send
-from drlctl.runtime.messages import Failure, Outcome, Result, Span
+from drlctl.runtime.core.events import Event, Run
+from drlctl.runtime.messages import Outcome, Result, Span
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.transport.frames import from_frames
-from tests.runtime.protocol_helpers import (
+from tests.support.core.devices import answered
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,
@@ -43,16 +43,6 @@ STEPS = st.lists(
     min_size=20,
     max_size=40,
 )
-
-
-def answered(out: list[Instruction]) -> list[bytes]:
-    """The clients that got a response."""
-    down = [item for item in out if isinstance(item, Send) and item.target == "down"]
-    return [
-        item.peer
-        for item in down
-        if isinstance(from_frames(item.frames)[0], Outcome | Result | Failure)
-    ]
 
 
 class ServedNode:

@@ -29,8 +29,8 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from tests.runtime import protocol_helpers as make
-from tests.runtime.protocol_helpers import (
+from tests.support.core import machines as make
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -16,10 +16,10 @@ from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import Offer
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
-from tests.runtime.faults.invariants import check_invariants
-from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine
-from tests.runtime.faults.messages import TYPES, mutated, random_message
-from tests.runtime.faults.seeds import seed_cases
+from tests.support.faults.invariants import check_invariants
+from tests.support.faults.machines import CONTROLLER, EDGES, Worker, every_machine
+from tests.support.faults.messages import TYPES, mutated, random_message
+from tests.support.faults.seeds import seed_cases
 
 MESSAGES = 300
 """Messages that one machine gets. Each seed is a new machine of each kind."""

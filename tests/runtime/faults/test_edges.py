@@ -3,144 +3,26 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
 
 import msgspec
 import pytest
 
-from drlctl.runtime.core.events import Announced, ConnectionChanged, Send, Source
+from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.core.peers.heartbeat import compute_patience_s
-from drlctl.runtime.core.routes import ROUTINGS, Routing
+from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.messages import (
     DevicesQuery,
     EpisodeStarted,
     Failure,
-    Offer,
     Result,
-    Rollout,
     StartEpisode,
 )
-from drlctl.runtime.node.build import Machine
-from tests.runtime.faults import machines
-from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
-from tests.runtime.faults.seeds import seeds
-from tests.runtime.faults.test_faults import break_something
-from tests.runtime.protocol_helpers import FixedFallback, decision, received, release_move, sent
-
-A, B, ALSO_A = "tcp://a:1", "tcp://b:1", "tcp://a:2"
-AT = {A: EDGE, B: OTHER, ALSO_A: EDGE}
-
-
-class Edges(Network):
-    """A network whose device can reach both edges, the first at two addresses."""
-
-    def __init__(
-        self,
-        seed: int,
-        listed: tuple[str, ...] = (A, B),
-        trusted: tuple[str, ...] = (),
-        routing: Routing = "home",
-    ) -> None:
-        self._routing = routing
-        self._listed, self.trusted = listed, set(trusted)
-        self.contacted: set[str] = set()
-        self.num_offers = 0
-        self.offered: dict[str, dict[str, str]] = {}
-        """Edge -> the models that it offers instead of its own."""
-        self._open: set[tuple[str, Process, Process]] = set()
-        super().__init__(seed)
-        self._connect()
-        self.wait(0.3)
-
-    def make(self, name: str) -> Machine:
-        if name == DEVICE:
-            return machines.device(
-                listed=self._listed, trusts=self.trusted.__contains__, routing=self._routing
-            )
-        return (
-            machines.edge(instance=f"{name} {self.rng.random()}")
-            if name in AT.values()
-            else super().make(name)
-        )
-
-    def _connect(self) -> None:
-        """Open and close the device's connections, as its sockets do."""
-        device = self.processes[DEVICE]
-        now = {
-            (address, device, self.processes[AT[address]])
-            for address in device.edges or self._listed
-            if address in AT
-        }
-        now = {one for one in now if one[2].alive}
-        for change, connections in (("closed", self._open - now), ("opened", now - self._open)):
-            for address, process, _ in sorted(connections, key=lambda one: one[0]):
-                process.handle(
-                    ConnectionChanged(
-                        source="up", peer=address.encode(), change=change, at_s=self.clock.now_s
-                    )
-                )
-
-        self._open = now
-        self.clock.at(self.clock.now_s + 0.01, self._connect)
-
-    def send(self, sender: Process, send: Send) -> None:
-        self.num_offers += isinstance(send.message, Offer)
-        if sender.name in self.offered and isinstance(offer := send.message, Offer):
-            send = msgspec.structs.replace(
-                send, message=msgspec.structs.replace(offer, models=self.offered[sender.name])
-            )
-        super().send(sender, send)
-
-    def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
-        if sender.name == DEVICE:
-            self.contacted.add(send.peer.decode())
-            return (
-                self.processes.get(AT.get(send.peer.decode(), "")),
-                "down",
-                sender.peer + b"|" + send.peer,
-            )
-
-        peer, _, address = send.peer.partition(b"|")
-        return (
-            (self.processes[DEVICE], "up", address)
-            if peer == self.processes[DEVICE].peer
-            else super()._route(sender, send)
-        )
-
-    def wait(self, duration_s: float = 2.5) -> dict[str, str]:
-        """Let time pass. Returns the states of the device's edges."""
-        self.clock.run(self.clock.now_s + duration_s)
-        return {
-            edge.address: edge.state
-            for edge in self.processes[DEVICE].machine.status(0, self.clock.now_s).edges
-        }
-
-    def load(self, *, is_pinned: bool = True) -> None:
-        """Plan 40 requests in 1.5 s. Pinned ones must use an edge, and are never tried again."""
-        for request_id in range(40):
-            self.clock.at(
-                self.clock.now_s + self.rng.uniform(0, 1.5),
-                self.submit,
-                request_id,
-                decision((0, 3)) if is_pinned else None,
-                2.0,
-            )
-
-    def statuses(self) -> Counter[str]:
-        return Counter(
-            outcome.status for responses in self.outcomes.values() for _, outcome in responses
-        )
-
-    def results(self, name: str) -> int:
-        return self.processes[name].machine.node.counters["results"]
-
-    def announce(self, *addresses: str) -> None:
-        self.processes[DEVICE].handle(Announced(addresses=addresses, at_s=self.clock.now_s))
-
-    def redirect(self, name: str, target: str) -> None:
-        release_move(self.processes[name].machine.node, target)
-        self.processes[name].receive("controller", machines.CONTROLLER, Rollout())
+from tests.support.core.machines import FixedFallback, decision, received, sent
+from tests.support.faults.edges import ALSO_A, AT, A, B, Edges
+from tests.support.faults.injection import break_something
+from tests.support.faults.network import DEVICE, EDGE, OTHER, Process
+from tests.support.faults.seeds import seeds
 
 
 @pytest.mark.slow

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.runtime.faults.machines import TIMEOUT_S
-from tests.runtime.faults.network import CLOUD, EDGE, Network
-from tests.runtime.faults.seeds import seeds
+from tests.support.faults.machines import TIMEOUT_S
+from tests.support.faults.network import CLOUD, EDGE, Network
+from tests.support.faults.seeds import seeds
 
 RATE_PER_S = 12.0
 LASTS_S = 3.0

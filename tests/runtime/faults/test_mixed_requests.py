@@ -17,11 +17,11 @@ from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.messages import Cancel, Failure, Pong, Receipt, Result
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
-from tests.runtime.faults.network import DECISIONS, DEVICE, EDGE, Process
-from tests.runtime.faults.seeds import seed_cases
-from tests.runtime.faults.test_edges import Edges
-from tests.runtime.faults.test_faults import break_something
-from tests.runtime.protocol_helpers import FixedFallback
+from tests.support.core.machines import FixedFallback
+from tests.support.faults.edges import Edges
+from tests.support.faults.injection import break_something
+from tests.support.faults.network import DECISIONS, DEVICE, EDGE, Process
+from tests.support.faults.seeds import seed_cases
 
 NUM_REQUESTS = 60
 AMOUNTS = (0.0, 5e-324, 1e-9, 0.01, 1.0, 1e9, LARGEST)

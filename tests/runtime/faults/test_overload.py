@@ -7,9 +7,9 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decision
-from tests.runtime.faults.network import Network
-from tests.runtime.faults.seeds import seeds
-from tests.runtime.protocol_helpers import decision
+from tests.support.core.machines import decision
+from tests.support.faults.network import Network
+from tests.support.faults.seeds import seeds
 
 CAPACITY_PER_S = 39.0
 """A computation in the simulation takes 25.5 ms on average."""

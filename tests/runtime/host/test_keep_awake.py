@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import psutil
 import pytest
 
 from drlctl.runtime.host.keep_awake import keep_host_awake, should_keep_awake
-from tests.drlctl.processes import until
-from tests.runtime.host.test_limits import make_system
-
-linux = pytest.mark.skipif(
-    sys.platform != "linux", reason="only Linux has the lowest scheduling class"
-)
+from tests.support.host import linux, make_system
+from tests.support.live.processes import until
 
 
 def spinners() -> list[psutil.Process]:

@@ -12,19 +12,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from drlctl.runtime.host.limits import read_free_memory_bytes, read_processor_limit
+from tests.support.host import make_system
 
 SERVICE = "system.slice/drlctl.service"
-
-
-def make_system(folder: Path, membership: str, files: dict[str, str]) -> Path:
-    """A root folder with this process's groups and files below /sys/fs/cgroup."""
-    for name, text in {
-        "proc/self/cgroup": membership,
-        **{f"sys/fs/cgroup/{name}": text for name, text in files.items()},
-    }.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text + "\n")
-    return folder
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from tests.runtime.models.onnx_files import arrays, write
+from tests.support.models.onnx_files import arrays, write
 
 pytestmark = pytest.mark.slow
 X = np.float32([[11, 12, 13]])

@@ -9,8 +9,8 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed
 from drlctl.runtime.keys.keyring import CHECK_S, ROLES, Keyring, make_keys
-from tests.keys import allow, revoke
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.keys import allow, revoke
+from tests.support.live.waiting import wait_until
 
 OTHER = OwnKey(generate_seed()).public
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_examples import run_example
+from tests.support.docs import run_example
 
 
 @pytest.mark.slow

@@ -28,8 +28,7 @@ from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
-from tests.runtime.node.test_process import serving
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     image,
@@ -41,7 +40,8 @@ from tests.runtime.protocol_helpers import (
     tiny_manifest,
     work,
 )
-from tests.runtime.queue_simulation import OneModelQueue
+from tests.support.core.queue_simulation import OneModelQueue
+from tests.support.live.node_thread import serving
 
 LIMIT_S = 60.0
 WHOLE = (0, 3)

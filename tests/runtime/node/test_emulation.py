@@ -13,7 +13,7 @@ from drlctl.runtime.messages import EpisodeStarted, Leaving, Ping, StartEpisode,
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
-from tests.runtime.protocol_helpers import received
+from tests.support.core.machines import received
 
 
 def link(bytes_per_s: float, delay_s: float) -> LinkConfig:

@@ -16,8 +16,8 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers
-from tests.runtime.models.onnx_files import arrays, write
+from tests.support.live.waiting import wait_for_all_tiers
+from tests.support.models.onnx_files import arrays, write
 
 pytestmark = pytest.mark.timed
 

@@ -21,7 +21,7 @@ from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers
+from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

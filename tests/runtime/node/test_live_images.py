@@ -18,7 +18,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers
+from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

@@ -13,9 +13,9 @@ from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import FitJob, FitStart
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.keys import allow, revoke
-from tests.runtime.live_helpers import wait_until
-from tests.runtime.node.test_process import config, serving
+from tests.support.live.keys import allow, revoke
+from tests.support.live.node_thread import config, serving
+from tests.support.live.waiting import wait_until
 
 pytestmark = pytest.mark.timed
 

@@ -23,7 +23,7 @@ from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.transport.frames import MAX_FRAMES, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
+from tests.support.live.waiting import wait_for_all_tiers, wait_until
 
 pytestmark = pytest.mark.timed
 

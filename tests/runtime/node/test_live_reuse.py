@@ -30,8 +30,8 @@ from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import seal
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers
-from tests.runtime.node.test_process import config, serving
+from tests.support.live.node_thread import config, serving
+from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

@@ -15,7 +15,7 @@ from drlctl.runtime.messages import Decision, Outcome, Submit
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.waiting import wait_until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

@@ -21,7 +21,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.node.test_process import serving
+from tests.support.live.node_thread import serving
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

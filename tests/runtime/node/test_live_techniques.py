@@ -21,7 +21,7 @@ from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers
+from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 

@@ -11,7 +11,7 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     make_spec,
@@ -20,7 +20,7 @@ from tests.runtime.protocol_helpers import (
     tiny_manifest,
     work,
 )
-from tests.runtime.queue_simulation import Arrival, OneModelQueue, simulate
+from tests.support.core.queue_simulation import Arrival, OneModelQueue, simulate
 
 
 def make_edge(**limits: float) -> ServerMachine:

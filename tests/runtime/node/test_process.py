@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,7 +16,6 @@ import numpy as np
 import psutil
 import pytest
 
-from drlctl.runtime.core.policy import PolicyStore
 from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import (
@@ -31,28 +29,18 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.process import Frontend, NodeLoop
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.node.workers.worker_process import DEVICE_NICENESS
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Router
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.node_thread import config, serving
+from tests.support.live.waiting import wait_until
 
 DEADLINE_S = 5.0
 NOWHERE = TraceRate(path="/nowhere/trace.jsonl")
-
-
-def config(model: Path, topology: Topology | None = None, **more: str) -> NodeConfig:
-    return NodeConfig(
-        name="device",
-        tier="device",
-        model_dirs=(str(model),),
-        preload=False,
-        topology=topology or Topology(),
-        **more,
-    )  # type: ignore[arg-type]
 
 
 @pytest.mark.slow
@@ -86,23 +74,6 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
     assert loaded.training == TrainingAccess(
         state_dir=str(tmp_path / "state"), data={"shop": str(tmp_path / "photos")}
     )
-
-
-@contextmanager
-def serving(
-    config: NodeConfig, policies: PolicyStore | None = None, frontend: Frontend | None = None
-) -> Iterator[NodeLoop]:
-    """A running node in its own thread."""
-    with NodeLoop(config, policies=policies) as node:
-        ready = threading.Event()
-        thread = threading.Thread(target=node.run, args=(frontend, ready.set), name="node")
-        thread.start()
-        try:
-            assert ready.wait(30.0)
-            yield node
-        finally:
-            node.stop()
-            thread.join()
 
 
 @pytest.fixture

@@ -29,8 +29,8 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.memory_plan import plan_memory
 from drlctl.runtime.node.workers.provision import Provision
-from tests.runtime.exact_site import DEVICE, ExactSite, tiny_manifest
-from tests.runtime.models.onnx_files import paint, write
+from tests.support.core.exact_site import DEVICE, ExactSite, tiny_manifest
+from tests.support.models.onnx_files import paint, write
 
 MB = 10**6
 SIZES_BYTES = {"fp32": 100 * MB, "small": 10 * MB, "int8": 25 * MB}

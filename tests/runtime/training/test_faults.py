@@ -29,7 +29,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.frames import to_frames, unseal
-from tests.runtime.training.wires import CYCLIC, Wires, make_job, wires
+from tests.support.training.wires import CYCLIC, Wires, make_job, wires
 
 JOBS: dict[str, dict[str, Any]] = {
     "federated": {"architecture": "federated"},

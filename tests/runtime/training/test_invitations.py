@@ -4,20 +4,12 @@ its trainer.
 
 from __future__ import annotations
 
-import time
-from functools import partial
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.core.events import Instruction, Received, Send, Source
-from drlctl.runtime.core.node_spec import NodeSpec
-from drlctl.runtime.core.peers.connection import Connection
-from drlctl.runtime.core.peers.downstream import Downstream
-from drlctl.runtime.core.peers.table import Peers
-from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import Keyring, make_keys
+from drlctl.runtime.core.events import Send
 from drlctl.runtime.messages import (
     DataSpec,
     Enrolment,
@@ -25,57 +17,21 @@ from drlctl.runtime.messages import (
     FitJob,
     FitQuery,
     FitStart,
-    Message,
 )
 from drlctl.runtime.training.common.invitations import (
     VALID_S,
-    Terms,
-    read_invitation,
-    sign_invitation,
 )
-from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Prepare
-from drlctl.runtime.training.participant import ORPHANED_S, Participant
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
-from tests.keys import allow
-
-TRAINER, EDGE, STRANGER = (OwnKey(bytes([number]) * 32) for number in (1, 2, 3))
-JOB = FitJob(
-    name="j", model="products", data=DataSpec(source="stock", partition="own", num_clients=1)
+from drlctl.runtime.training.participant import ORPHANED_S
+from tests.support.training.invitations import (
+    EDGE,
+    JOB,
+    STRANGER,
+    TRAINER,
+    hand,
+    invitation,
+    participant,
 )
-
-
-def participant(keys: Path) -> Participant:
-    make_keys(keys)
-    allow(keys, "trainer", TRAINER.public, ("trainer",))
-    allow(keys, "edge", EDGE.public, ("edge", "peer"))
-    up = Connection(period_s=1.0, timeout_s=1e9)
-    up.note_message(0.0)
-    down = Downstream()
-    down.register(b"downstream", 0.0)
-    ports = Ports(
-        NodeSpec(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4),
-        Peers(up),
-        down,
-        None,
-    )
-    return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
-
-
-def invitation(
-    key: OwnKey | None = TRAINER, job: FitJob = JOB, age_s: float = 0.0, client: str = "shop"
-) -> FitInvite:
-    return sign_invitation(Terms(job=job, clients=(client,), signed_at_s=time.time() - age_s), key)
-
-
-def hand(
-    node: Participant, message: Message, at_s: float = 0.0, source: Source = "up", peer: bytes = b""
-) -> list[Instruction]:
-    return node.on_message(
-        Received(
-            source=source, peer=peer, message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s
-        )
-    )
 
 
 def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signed(

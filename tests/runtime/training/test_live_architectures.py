@@ -17,8 +17,8 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from tests.runtime.training.facts import add_facts, draw_first_weights
-from tests.runtime.training.live import open_session
+from tests.support.training.facts import add_facts, draw_first_weights
+from tests.support.training.live import open_session
 
 pytestmark = [pytest.mark.live, pytest.mark.long, pytest.mark.xdist_group("training nodes")]
 

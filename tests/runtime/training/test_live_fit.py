@@ -19,8 +19,8 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.node.launch import RunningNodes
-from tests.runtime.live_helpers import wait_until
-from tests.runtime.training.live import open_session
+from tests.support.live.waiting import wait_until
+from tests.support.training.live import open_session
 
 pytestmark = [pytest.mark.live, pytest.mark.long, pytest.mark.xdist_group("training nodes")]
 

@@ -41,7 +41,7 @@ from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Hardware, Prepare
 from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.runtime.training.trainers import choose_hardware
-from tests.runtime.training.shops import (
+from tests.support.training.shops import (
     COLOURS,
     FACTORY,
     MEAN,
@@ -52,7 +52,7 @@ from tests.runtime.training.shops import (
     plain_examples,
     plain_replies,
 )
-from tests.runtime.training.wires import FEDNOVA, wires
+from tests.support.training.wires import FEDNOVA, wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("own data")]
 
@@ -342,7 +342,7 @@ def test_a_node_with_other_code_refuses(
     job, _ = build_model_job(JOB)
     other = Shades()
     other.body[place] = layer
-    monkeypatch.setattr("tests.runtime.training.shops.Shades", lambda: other)
+    monkeypatch.setattr("tests.support.training.shops.Shades", lambda: other)
     with pytest.raises(InvalidModel, match=reason):
         make_job_network(job)
 
@@ -368,7 +368,7 @@ def test_a_network_with_values_that_nodes_do_not_get_is_refused(
         )
         return network
 
-    monkeypatch.setattr("tests.runtime.training.shops.Shades", shuffling)
+    monkeypatch.setattr("tests.support.training.shops.Shades", shuffling)
     with pytest.raises(InvalidModel, match="must always create the same other values"):
         build_model_job(replace(JOB, seed=7))
 

@@ -6,7 +6,7 @@ from drlctl.runtime.core.events import Received
 from drlctl.runtime.messages import FitStart, FitStop, Message
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.transport.codecs.payload import Payload
-from tests.runtime.training.cluster import Cluster, flat_cluster, job
+from tests.support.training.cluster import Cluster, flat_cluster, job
 
 
 def received(message: Message) -> Received:

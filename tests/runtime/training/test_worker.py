@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training import worker
 from drlctl.runtime.training.access import TrainingAccess
-from tests.runtime.training.facts import make_prepare
+from tests.support.training.facts import make_prepare
 
 
 @pytest.mark.slow

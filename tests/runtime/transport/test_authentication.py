@@ -20,8 +20,8 @@ from drlctl.runtime.transport.sockets import (
     Poller,
     Router,
 )
-from tests.keys import allow, revoke
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.keys import allow, revoke
+from tests.support.live.waiting import wait_until
 
 SHORT_S = 0.3
 """Longer than a handshake on a busy host, which takes some milliseconds."""

@@ -18,8 +18,8 @@ from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.transport import guard, sockets
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, parse_port
 from drlctl.runtime.transport.tcp import traffic
-from tests.keys import allow
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.keys import allow
+from tests.support.live.waiting import wait_until
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 READY = b"\x05READY\x0bSocket-Type" + struct.pack(">I", 6) + b"DEALER"

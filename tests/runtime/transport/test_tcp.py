@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.transport import ip_version
 from drlctl.runtime.transport.ip_version import needs_ipv6
 from drlctl.runtime.transport.tcp import ConnectionProgress, Traffic, traffic
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.waiting import wait_until
 
 
 def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:

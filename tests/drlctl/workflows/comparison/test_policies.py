@@ -23,8 +23,8 @@ from drlctl.workflows.comparison.policies import (
     strip_tau_rules,
 )
 from drlctl.workflows.profiles.job_profiling import estimate_transfer_s
-from tests.drlctl.bundles import make_bundle, make_cost_model
-from tests.envs.profiles import make_profile, make_scenario
+from tests.support.envs.profiles import make_profile, make_scenario
+from tests.support.policies.bundles import make_bundle, make_cost_model
 
 BESIDE, ALONE = (
     load_scenario("train-and-serve").replace_model("digits-cnn"),

@@ -30,8 +30,8 @@ from drlctl.workflows.comparison.on_site import _find_policy_spec
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 from drlctl.workflows.comparison.sweep import parse_sweep
 from drlctl.workflows.spread import Function, Part
-from tests.agents.bundles import make_bundle
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
+from tests.support.policies.random_bundles import make_bundle
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.networks.compact import compact_mlp
 from drlctl.workflows.jobs.beside_requests import copy_reference_times
-from tests.drlctl.processes import until, up
+from tests.support.live.processes import until, up
 
 SCENARIO = """
 name = "loop"

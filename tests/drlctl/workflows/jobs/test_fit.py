@@ -31,8 +31,8 @@ from drlctl.runtime.node.launch import RunningNodes
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.fitting import explain_resuming, fit, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, until
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import ENVIRONMENT, until
 
 pytestmark = pytest.mark.live
 

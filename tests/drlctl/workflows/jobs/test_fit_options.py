@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.commands.fit_options import as_settings, load_job_scenario, refuse_between
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
 
 SPLIT = """
 name = "halves"

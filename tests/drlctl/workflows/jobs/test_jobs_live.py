@@ -28,7 +28,7 @@ from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
 from drlctl.workflows.profiles import job_profiling
 from drlctl.workflows.profiles.job_profiling import describe_job_profile, profile_job_live
-from tests.drlctl.processes import until
+from tests.support.live.processes import until
 
 pytestmark = pytest.mark.live
 

@@ -21,8 +21,8 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.common.calls import STALLED
 from drlctl.site.releases import ReleaseFolder
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import daemon, run_joined, use_home
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import daemon, run_joined, use_home
 
 pytestmark = [pytest.mark.long, pytest.mark.live, pytest.mark.timeout(600)]
 

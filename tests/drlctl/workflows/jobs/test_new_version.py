@@ -47,8 +47,8 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.frames import seal, unseal
 from drlctl.workflows.jobs.beside_requests import VersionReleaser
 from drlctl.workflows.jobs.version_judge import VersionJudge
-from tests.runtime.training.cluster import unwrap
-from tests.runtime.training.wires import FEDNOVA, Wires, wires
+from tests.support.training.cluster import unwrap
+from tests.support.training.wires import FEDNOVA, Wires, wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("new version")]
 

@@ -32,9 +32,9 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.jobs.job_scenario import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import daemon, run_joined, use_home
-from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_replies
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import daemon, run_joined, use_home
+from tests.support.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_replies
 
 DESCRIPTION = (
     "fit.rounds=10",

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.drlctl.conftest import RunHere
-from tests.runtime.models.datasets.writers import write_folder
-from tests.runtime.models.small_networks import stripes
+from tests.support.live.cli import RunHere
+from tests.support.models.dataset_writers import write_folder
+from tests.support.models.small_networks import stripes
 
 NETWORK = """
 from torch import nn

@@ -14,7 +14,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.registry import register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec, OtherModel
 from drlctl.workflows.modelling.splitting import split_network
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
 
 pytestmark = pytest.mark.slow
 

@@ -22,10 +22,10 @@ from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.build import ensure_model
 from drlctl.workflows.modelling.building import resolve_model, resolve_models
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, up, use_home
-from tests.experiments.studies.policies.test_summarise import NOISE, three_seeds
-from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
+from tests.support.experiments.summaries import NOISE, three_seeds
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import ENVIRONMENT, up, use_home
+from tests.support.models.onnx_files import COLOURS, EYE, paint, write
 
 pytestmark = pytest.mark.slow
 

@@ -16,12 +16,11 @@ from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.profiles import files, profiling
 from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.recordings import MINE
 
 CONGESTED = load_scenario("congested")
 SHIPPED = load_shipped_profile("digits-cnn")
-MINE = Scenario(name="mine")
-"""A scenario with real links, which the shipped profile does not fit."""
 
 
 @pytest.fixture(autouse=True)

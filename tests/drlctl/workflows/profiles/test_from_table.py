@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.drlctl.conftest import RunHere
+from tests.support.live.cli import RunHere
 
 TABLE = "tier,block,seconds,bytes\n,0,,1000\ndevice,1,0.1,8\nedge,1,0.02,8\n"
 

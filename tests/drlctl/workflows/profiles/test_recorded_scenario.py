@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -19,10 +18,8 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import draw_requests
 from drlctl.policy.pretrained import restrict_to_profile
-from drlctl.runtime.artifacts.manifest import ImageInput
 from drlctl.runtime.core.topology import LinkConfig
-from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
-from drlctl.runtime.node.features.reports import summarise_outcome
+from drlctl.runtime.messages import RouteView, Speed
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
@@ -34,39 +31,10 @@ from drlctl.workflows.profiles.recorded_scenario import (
     trace_uplink,
 )
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
-from tests.envs.profiles import make_observation
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.envs.recordings import MANIFEST, requests_at
 
-MANIFEST = replace(tiny_manifest(), images=ImageInput(decode_s=0.002))
-"""It takes 31 ms on the host that built it."""
 REFERENCE = build_manifest_profile(MANIFEST)
 STEADY_S = np.arange(200) / 5
-
-
-def requests_at(
-    times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: bool = True, **seen: object
-) -> list[Recorded]:
-    """Of a device with one server that has four cores."""
-    speeds: dict[Tier, TierSpeed] = {
-        "device": TierSpeed(Speed((("fp32", slowdown),), decoding=5.0))
-    }
-    if has_edge:
-        speeds["edge"] = TierSpeed(Speed((("fp32", 0.5),), speedup=2.0), num_cores=4)
-
-    observation = make_observation(edge__reachable=has_edge, cloud__reachable=False, **seen)
-    one = Recorded(
-        at_s=0.0,
-        device=f"{slowdown:g} times slower",
-        observation=replace(observation, model=MANIFEST.model, version=MANIFEST.version),
-        speeds=speeds,
-        reason="policy",
-        digest="",
-        ended=summarise_outcome(
-            1, Outcome(request_id=1, status="ok", latency_s=0.004, deadline_s=0.5)
-        ),
-        cost=0.0,
-    )
-    return [replace(one, at_s=float(at_s)) for at_s in times_s]
 
 
 def measure(

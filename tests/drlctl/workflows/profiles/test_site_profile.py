@@ -27,8 +27,8 @@ from drlctl.runtime.profiling.reference import (
 )
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.site_profile import fit_to_requests
-from tests.envs.profiles import make_observation
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.support.core.machines import tiny_manifest
+from tests.support.envs.profiles import make_observation
 
 REFERENCE = build_manifest_profile(tiny_manifest())
 """The model takes 31 ms on the host that built it."""

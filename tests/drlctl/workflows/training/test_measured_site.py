@@ -29,9 +29,9 @@ from drlctl.workflows.training.measured_site import (
     read_timelines,
 )
 from drlctl.workflows.training.site_offer import may_offer
-from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import until
-from tests.drlctl.workflows.profiles.test_recorded_scenario import requests_at
+from tests.support.envs.recordings import requests_at
+from tests.support.live.cli import RunHere
+from tests.support.live.processes import until
 
 
 @pytest.mark.long

@@ -25,9 +25,9 @@ from drlctl.workflows.training.policy_training import (
     tabulate_seeds,
     train_seeds,
 )
-from tests.agents.scenarios import short_scenario
-from tests.drlctl.conftest import RunHere
-from tests.envs.profiles import make_profile
+from tests.support.envs.profiles import make_profile
+from tests.support.live.cli import RunHere
+from tests.support.policies.short_scenarios import short_scenario
 
 
 def _training(timesteps: int = 128) -> Training:

@@ -10,56 +10,19 @@ from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob, build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
-from drlctl.envs.workload import BackgroundConfig
-from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.job_profiler import profile_job
 from drlctl.runtime.training.tau.control import MORE_BYTES
-from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
-from tests.envs.busy import busy_scenario
-from tests.envs.jobs import with_job
-from tests.envs.profiles import make_profile
-from tests.runtime.training.profile.test_convergence import modelled_run
+from tests.support.envs.jobs import with_job
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.simulated_job import JOB, constant, varying
+from tests.support.training.convergence import modelled_run
 
 pytestmark = pytest.mark.slow
 
 SEEDS = (101, 102)
-MODEL = ConvergenceModel(initial_loss=2.1, least_loss=0.1, excess=0.1)
-JOB = TrainingJob(
-    step_s=0.011, up_bytes=40_000, down_bytes=40_000, aggregation_s=0.05, num_clients=8, learning_rate=0.1, tau=5, taus=(5,),
-    convergence=MODEL,
-)  # fmt: skip
-SHORT = msgspec.structs.replace(
-    JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,)
-)
-LONG = msgspec.structs.replace(JOB, step_s=0.003, up_bytes=400_000, tau=37, taus=(37,))
-
-
-def varying() -> Scenario:
-    """An uplink whose rate varies so much that an update may take seconds."""
-    scenario = busy_scenario()
-    wild = CellularRate(
-        median_bytes_per_s=300_000, sigma=1.5, fade_every_s=3.0, fade_s=1.0, fade_factor=0.05
-    )
-    uplink = LinkConfig(rate=wild, down_rate=wild, delay_s=0.02, jitter_s=0.03)
-    return msgspec.structs.replace(
-        scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink)
-    )
-
-
-def constant() -> Scenario:
-    """A scenario with constant links and no background load."""
-    scenario = busy_scenario()
-    uplink = LinkConfig(
-        rate=ConstantRate(bytes_per_s=1_000_000),
-        down_rate=ConstantRate(bytes_per_s=2_000_000),
-        delay_s=0.01,
-    )
-    topology = msgspec.structs.replace(scenario.topology, uplink=uplink)
-    return msgspec.structs.replace(scenario, topology=topology, background=BackgroundConfig())
 
 
 def make_sim(

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
 
 from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
-from drlctl.envs.objective import TRAINING_TERM, Objective, compute_cost
+from drlctl.envs.objective import TRAINING_TERM, compute_cost
 from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import OffloadEnv
-from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.job_view import JobObserver
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
@@ -20,32 +18,23 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Outcome
-from tests.envs.busy import busy_scenario
-from tests.envs.jobs import with_job
-from tests.envs.observations import job_view
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.compiled.test_job import JOB
-from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
+from tests.support.envs.event_driven import without_overheads
+from tests.support.envs.jobs import with_job
+from tests.support.envs.observations import job_view
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.simulated_job import BESIDE, make_job_scenario
 
 pytestmark = pytest.mark.slow
 
-BESIDE = msgspec.structs.replace(JOB, taus=(1, 5, 20))
 SEEDS = (7, 8)
-
-
-def scenario(num_requests: int = 120) -> Scenario:
-    """A scenario that rewards a decrease of the training loss."""
-    return with_free_results(
-        msgspec.structs.replace(busy_scenario(num_requests), objective=Objective(loss_drop=3.0))
-    )
 
 
 def make_sim(
     kind: type[VectorSim] | type[EventSim], job: TrainingJob | None = BESIDE
 ) -> VectorSim | EventSim:
-    profile = without_overheads(make_profile(scenario()))
+    profile = without_overheads(make_profile(make_job_scenario()))
     return kind(
-        *with_job(scenario(), profile, job),
+        *with_job(make_job_scenario(), profile, job),
         len(SEEDS),
         decisions=list_valid_decisions(profile)[:40],
         expected_error=False,
@@ -122,8 +111,8 @@ def test_without_a_job_there_is_nothing_to_decide(kind: type[VectorSim] | type[E
 
 def make_env() -> OffloadEnv:
     """The single environment with the same job."""
-    profile = without_overheads(make_profile(scenario()))
-    beside, known = with_job(scenario(), profile, BESIDE)
+    profile = without_overheads(make_profile(make_job_scenario()))
+    beside, known = with_job(make_job_scenario(), profile, BESIDE)
     return OffloadEnv(
         EventSystem(beside, known),
         build_cost_model(known, beside, list_valid_decisions(profile)[:40]),
@@ -138,9 +127,11 @@ def test_the_environment_is_gymnasium_s() -> None:
     check_env(env, skip_render_check=True)
     env.reset(seed=3)
     assert env.action_masks().shape == (40 + 3,)
-    profile = without_overheads(make_profile(scenario()))
+    profile = without_overheads(make_profile(make_job_scenario()))
     vector = OffloadVectorEnv(
-        *with_job(scenario(), profile, BESIDE), 2, decisions=list_valid_decisions(profile)[:40]
+        *with_job(make_job_scenario(), profile, BESIDE),
+        2,
+        decisions=list_valid_decisions(profile)[:40],
     )
     vector.reset(seed=3)
     vector.step(vector.action_space.sample())
@@ -169,5 +160,5 @@ def test_single_and_compiled_environments_agree() -> None:
     assert done
     assert len(outcomes) == 120
     assert training == pytest.approx(3.0 * sum(step.loss_drop[0] for step in vector))
-    paid = sum(compute_cost(scenario().objective, outcome) for outcome in outcomes)
+    paid = sum(compute_cost(make_job_scenario().objective, outcome) for outcome in outcomes)
     assert sum(rewards) == pytest.approx(training - paid)

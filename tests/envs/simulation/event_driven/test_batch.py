@@ -14,10 +14,10 @@ from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.inference.batching import BatchingConfig
-from tests.envs.jobs import with_job
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.compiled.test_job_view import BESIDE
-from tests.envs.simulation.event_driven.episodes import steady, with_tier
+from tests.support.envs.event_driven import steady, with_tier
+from tests.support.envs.jobs import with_job
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.simulated_job import BESIDE
 
 SEEDS = (3, 4)
 NUM_REQUESTS = 60

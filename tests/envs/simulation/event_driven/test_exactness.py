@@ -29,18 +29,8 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import Cores, Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
-from tests.envs.busy import busy_scenario
-from tests.envs.jobs import with_job
-from tests.envs.profiles import (
-    make_profile,
-    make_rich_profile,
-    unemulated,
-    with_cores,
-    with_files,
-    with_techniques,
-)
-from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
-from tests.envs.simulation.compiled.test_simulator import (
+from tests.support.envs.busy import busy_scenario
+from tests.support.envs.compiled import (
     BREAKING,
     NUM_ENVS,
     SEEDS,
@@ -48,13 +38,23 @@ from tests.envs.simulation.compiled.test_simulator import (
     profiled_scenarios,
     random_actions,
 )
-from tests.envs.simulation.compiled.test_simulator import run_episode as run_compiled
-from tests.envs.simulation.event_driven.episodes import (
+from tests.support.envs.compiled import run_episode as run_compiled
+from tests.support.envs.event_driven import (
     DEVICE_ONLY,
     run_episode,
     with_free_results,
     without_overheads,
 )
+from tests.support.envs.jobs import with_job
+from tests.support.envs.profiles import (
+    make_profile,
+    make_rich_profile,
+    unemulated,
+    with_cores,
+    with_files,
+    with_techniques,
+)
+from tests.support.envs.simulated_job import JOB, LONG, SHORT, constant, varying
 
 pytestmark = pytest.mark.slow
 

@@ -16,8 +16,8 @@ from drlctl.runtime.artifacts.examples import MAX_SAMPLE, Examples, save_example
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
-from tests.envs.profiles import NUM_EXAMPLES, make_profile
-from tests.envs.simulation.event_driven.episodes import steady, with_tier
+from tests.support.envs.event_driven import steady, with_tier
+from tests.support.envs.profiles import NUM_EXAMPLES, make_profile
 
 NUM_IMAGES = MAX_SAMPLE + 500
 CAMERA = steady(20.0, num_requests=40, frames_per_image=6.0, stream="camera")

@@ -13,8 +13,8 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Decision
-from tests.envs.simulation.event_driven.episodes import SEED
-from tests.envs.simulation.reusing import (
+from tests.support.envs.event_driven import SEED
+from tests.support.envs.reusing import (
     EDGE_LOOKUP_S,
     EDGE_LOOKUP_S_PER_BYTE,
     LOOKUP_S,

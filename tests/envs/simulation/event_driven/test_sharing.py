@@ -14,15 +14,15 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Outcome
-from tests.envs.busy import without_admission
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import (
+from tests.support.envs.busy import without_admission
+from tests.support.envs.event_driven import (
     EDGE_ONLY,
     SEED,
     outcomes_with,
     steady,
     with_tier,
 )
+from tests.support.envs.profiles import make_profile
 
 FRACTION = 0.6
 TENANTS = TenancyConfig(tenants=(TenantConfig(name="ours"), TenantConfig(name="others")))

@@ -7,8 +7,7 @@ import pytest
 
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.profiling.profile import Profile
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import (
+from tests.support.envs.event_driven import (
     DEVICE_ONLY,
     EDGE_ONLY,
     SEED,
@@ -16,7 +15,8 @@ from tests.envs.simulation.event_driven.episodes import (
     steady,
     with_tier,
 )
-from tests.envs.simulation.reusing import make_examples
+from tests.support.envs.profiles import make_profile
+from tests.support.envs.reusing import make_examples
 
 NUM = 120
 NOISY = {"zipf_exponent": 1.2, "perturbation": "noise", "perturbed_fraction": 0.7}

@@ -11,8 +11,8 @@ import pytest
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile, SystemFailure
 from drlctl.runtime.messages import Decision
-from tests.envs.profiles import make_profile
-from tests.envs.simulation.event_driven.episodes import SEED, steady
+from tests.support.envs.event_driven import SEED, steady
+from tests.support.envs.profiles import make_profile
 
 NUM_REQUESTS = 50
 

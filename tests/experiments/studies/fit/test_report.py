@@ -14,7 +14,7 @@ from drlctl.experiments.studies.fit.figures import draw_curves, draw_over_the_ai
 from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import FitLedger, read_fit_run
 from drlctl.runtime.messages import AirCost, AirSpec, FitJob, RoundRecord, StragglerSpec
-from tests.experiments.studies.fit.summaries import make_summary
+from tests.support.experiments.fit_summaries import make_summary
 
 JOBS = (
     FitJob(name="federated"),

@@ -14,7 +14,7 @@ from drlctl.experiments.studies.fit.report import describe_missing_jobs, make_fi
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun, LeftOut
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
-from tests.experiments.studies.fit.summaries import make_summary
+from tests.support.experiments.fit_summaries import make_summary
 
 FIRST, SECOND, THIRD = JOBS = tuple(FitJob(name=name) for name in ("first", "second", "third"))
 RECORDS = tuple(

@@ -24,8 +24,8 @@ from drlctl.experiments.studies.levels.report import (
 from drlctl.experiments.studies.levels.scale import LEVELS
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
-from tests.experiments.results.test_records import make_record
-from tests.experiments.studies.fit.summaries import make_summary
+from tests.support.experiments.fit_summaries import make_summary
+from tests.support.experiments.records import make_record
 
 
 def make_level(index: int) -> LevelSummary:

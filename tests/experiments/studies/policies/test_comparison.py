@@ -8,52 +8,16 @@ import msgspec
 import pytest
 
 from drlctl.experiments.results.records import read_records
-from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.make_records import RecordSources
-from drlctl.experiments.running.rollout import OnDevice
-from drlctl.experiments.studies.policies.comparison import Matchup, compare, summarise_run
+from drlctl.experiments.studies.policies.comparison import compare, summarise_run
 from drlctl.runtime.errors import InvalidInput
-from tests.experiments.scenarios import (
-    EXIT_ENDS,
-    NUM_EXAMPLES,
+from tests.support.experiments.comparisons import SCENARIO, make_matchup, make_run
+from tests.support.experiments.toy_system import (
     Breaking,
-    QueueSystem,
-    ShortestQueue,
     toy_policies,
-    toy_scenario,
 )
 
 pytestmark = pytest.mark.slow
-
-SCENARIO = toy_scenario()
-
-
-def make_matchup(**changes: object) -> Matchup:
-    """The learned policy behind an endpoint, local heuristics, and a simulator."""
-    matchup = Matchup(
-        scenario=SCENARIO,
-        policies={**toy_policies(), "learned": OnDevice(name="bundle")},
-        rules=None,
-        make_system=lambda: QueueSystem(SCENARIO, released=ShortestQueue()),
-        simulated_policies=toy_policies(),
-        make_simulator=lambda: QueueSystem(SCENARIO, 1.1),
-        sources=RecordSources(
-            exit_ends=EXIT_ENDS, num_examples=NUM_EXAMPLES, replayer=QueueSystem(SCENARIO, 1.1)
-        ),
-    )
-    return msgspec.structs.replace(matchup, **changes)
-
-
-def make_run(root: Path) -> RunFolder:
-    """A run folder for the toy scenario."""
-    return create_run(
-        root,
-        SCENARIO,
-        command=["drlctl", "evaluate", "toy"],
-        seeds=SCENARIO.evaluation.seeds,
-        learned="learned",
-        name="run",
-    )
 
 
 def test_a_run_leaves_its_records_and_summary(tmp_path: Path) -> None:

@@ -33,11 +33,11 @@ from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import make_job_grid
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile
-from tests.agents.bundles import make_bundle
-from tests.envs.jobs import with_job
-from tests.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
-from tests.envs.simulation.compiled.test_job_view import BESIDE
-from tests.experiments.scenarios import EDGE, Fixed, QueueSystem, toy_scenario
+from tests.support.envs.jobs import with_job
+from tests.support.envs.profiles import NUM_EXAMPLES, make_profile, make_scenario
+from tests.support.envs.simulated_job import BESIDE
+from tests.support.experiments.toy_system import EDGE, Fixed, QueueSystem, toy_scenario
+from tests.support.policies.random_bundles import make_bundle
 
 SEEDS, NUM_REQUESTS, WORTH = (1001, 1002), 120, 3.0
 OWN, FAST, ADAPTIVE = "greedy", "greedy, tau 1", "greedy, adaptive tau"

@@ -38,10 +38,10 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.transport.link_rates import draw_trace
-from tests.envs.profiles import make_profile, with_files
-from tests.experiments.results.test_records import make_record
-from tests.experiments.studies.policies.test_comparison import make_matchup, make_run
-from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
+from tests.support.envs.profiles import make_profile, with_files
+from tests.support.experiments.comparisons import make_matchup, make_run
+from tests.support.experiments.records import make_record
+from tests.support.experiments.summaries import NOISE, summary_of, three_seeds
 
 CURVE = b"".join(
     b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"heuristic_cost":1.1,"is_best":true}\n'

@@ -26,7 +26,7 @@ from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.tables import make_scenarios_grid
 from drlctl.runtime.messages import Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Overheads
-from tests.experiments.studies.policies.test_summarise import INFO
+from tests.support.experiments.summaries import INFO
 
 SEEDS = range(FIRST_SEED, FIRST_SEED + 3)
 

@@ -17,7 +17,7 @@ from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.studies.policies.comparison import Matchup, compare
 from drlctl.experiments.studies.policies.summary import Summary
-from tests.envs.profiles import EXIT_ENDS, NUM_EXAMPLES, make_profile, make_scenario
+from tests.support.envs.profiles import EXIT_ENDS, NUM_EXAMPLES, make_profile, make_scenario
 
 SEEDS = (1001, 1002)
 

@@ -10,59 +10,21 @@ import pytest
 
 from drlctl.envs.system import JobReport
 from drlctl.experiments.results.columns import tabulate_arms
-from drlctl.experiments.results.records import Record
-from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.policies.conclusions import list_caveats, write_headline
 from drlctl.experiments.studies.policies.summarise import split_latency, summarise
-from drlctl.experiments.studies.policies.summary import Summary, load_summary
+from drlctl.experiments.studies.policies.summary import load_summary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
 from drlctl.runtime.storage.files import encode_json, write_json
-from tests.experiments.results.test_records import make_record
-from tests.experiments.scenarios import DEVICE, EDGE, toy_scenario
+from tests.support.experiments.records import make_record
+from tests.support.experiments.summaries import DEARER, INFO, NOISE, summary_of, three_seeds
+from tests.support.experiments.toy_system import DEVICE, EDGE, toy_scenario
 
-INFO = RunInfo(
-    name="r",
-    command="drlctl evaluate toy",
-    seed=1,
-    seeds=(1, 2, 3),
-    created_at="2026-01-01T00:00:00+00:00",
-    versions={},
-)
 POLICY_KEYS = {
     "requests", "failed", "cost_mean", "cost_ci95", "latency_p50_s", "latency_p95_s", "miss_fraction", "accuracy",
     "energy_joules_mean", "uplink_bytes_mean", "decision_p50_s",
 }  # fmt: skip
-
-
-def three_seeds(policy: str, costs: list[float], **changes: object) -> list[Record]:
-    """Records with the same costs for each of three seeds."""
-    return [
-        make_record(
-            policy=policy, seed=seed, request_id=index, arrival_s=0.1 * index, cost=cost, **changes
-        )
-        for seed in (1, 2, 3)
-        for index, cost in enumerate(costs)
-    ]
-
-
-def summary_of(
-    *groups: list[Record],
-    learned: str | None = "learned",
-    reference: str | None = None,
-    failures: tuple[EpisodeFailure, ...] = (),
-) -> Summary:
-    """The summary of these records."""
-    records = [record for group in groups for record in group]
-    info = msgspec.structs.replace(INFO, learned=learned, reference=reference)
-    return summarise(
-        info, toy_scenario(), tabulate_arms(records), records=records, failures=failures
-    )
-
-
-NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
-DEARER = [cost + 0.2 for cost in NOISE]
 
 
 def test_figures_by_hand() -> None:

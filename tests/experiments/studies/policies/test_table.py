@@ -13,7 +13,7 @@ from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import make_policies_grid
-from tests.experiments.studies.policies.test_summarise import DEARER, NOISE, summary_of, three_seeds
+from tests.support.experiments.summaries import DEARER, NOISE, summary_of, three_seeds
 
 SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
 

@@ -14,7 +14,7 @@ from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.reports import write_report
-from tests.experiments.results.test_metrics import OLD_RUN
+from tests.support.experiments.records import OLD_RUN
 
 
 def read_csv(path: Path) -> list[dict[str, str]]:

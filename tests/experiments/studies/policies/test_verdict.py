@@ -13,7 +13,7 @@ from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
-from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
+from tests.support.experiments.summaries import NOISE, summary_of, three_seeds
 
 
 def test_the_tables_fit_a_screen_and_the_conditions_follow(monkeypatch: pytest.MonkeyPatch) -> None:

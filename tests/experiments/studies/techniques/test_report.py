@@ -13,7 +13,7 @@ from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.results.stats import Estimate
 from drlctl.experiments.studies.techniques.effects import Change, Effect, measure_setting
 from drlctl.experiments.studies.techniques.report import make_technique_report
-from tests.experiments.results.test_records import make_record
+from tests.support.experiments.records import make_record
 
 
 def make_effect(name: str, **changes: object) -> Effect:

@@ -31,14 +31,14 @@ from drlctl.experiments.studies.techniques.trials import (
 )
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
-from tests.envs.profiles import (
+from tests.support.envs.profiles import (
     make_fixed_scenario,
     make_profile,
     make_rich_profile,
     with_cascade,
     with_techniques,
 )
-from tests.experiments.results.test_records import make_record
+from tests.support.experiments.records import make_record
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ from drlctl.experiments.studies.video.strategies import (
 )
 from drlctl.runtime.errors import InvalidDataset, InvalidInput
 from drlctl.runtime.host.progress import ignore_progress
-from tests.experiments.studies.video.camera import draw_frames
+from tests.support.experiments.camera import draw_frames
 
 PLAIN = Scenario(name="plain")
 

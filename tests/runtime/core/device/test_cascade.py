@@ -16,8 +16,8 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction
 from drlctl.runtime.messages import Failure, Result, Span, Work
 from drlctl.site.site_config import read_limits
-from tests.runtime.core.device.test_failover import outcome_in
-from tests.runtime.protocol_helpers import (
+from tests.support.core.devices import outcome_in
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

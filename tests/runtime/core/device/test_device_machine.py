@@ -32,7 +32,7 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.transport.frames import from_frames
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -29,9 +29,17 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.exact_site import DELAY_S, IN_CLOUD, JOB_S, ON_DEVICE, ON_EDGE, PLACES, ExactSite
-from tests.runtime.faults.network import DEVICE, EDGE
-from tests.runtime.protocol_helpers import decision, image, submit, tiny_manifest
+from tests.support.core.exact_site import (
+    DELAY_S,
+    IN_CLOUD,
+    JOB_S,
+    ON_DEVICE,
+    ON_EDGE,
+    PLACES,
+    ExactSite,
+)
+from tests.support.core.machines import decision, image, submit, tiny_manifest
+from tests.support.faults.network import DEVICE, EDGE
 
 SLOW = {"slowdown": 1000.0}
 

@@ -17,7 +17,6 @@ from drlctl.runtime.messages import (
     Failure,
     NodeTelemetry,
     Observation,
-    Outcome,
     Pong,
     Result,
     Span,
@@ -25,7 +24,8 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import (
+from tests.support.core.devices import outcome_in
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,
@@ -43,12 +43,6 @@ TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
 DEADLINE_S = 0.5
 HEDGE_AT_S = (1.25 + 0.031 + 1.5 - 1.25 * 0.031) / 2
 """The edge has reported a backlog of 0.25 s, and each machine needs 31 ms."""
-
-
-def outcome_in(out: list[Instruction]) -> Outcome:
-    (outcome,) = sent(out, "down")
-    assert isinstance(outcome, Outcome)
-    return outcome
 
 
 def overdue() -> tuple[DeviceMachine, Run]:

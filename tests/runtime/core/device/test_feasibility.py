@@ -12,8 +12,8 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import NodeTelemetry, Pong, Speed
-from tests.drlctl.policy.test_allowance import EXACT, INT8, OWN
-from tests.runtime.protocol_helpers import LOGITS, computed, make_device, received, submit
+from tests.support.core.machines import LOGITS, computed, make_device, received, submit
+from tests.support.policies.lossy import EXACT, INT8, OWN
 
 
 def make_speeds(full_model_s: float) -> dict[str, Speed]:

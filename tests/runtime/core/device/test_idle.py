@@ -12,14 +12,12 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Tick
 from drlctl.runtime.messages import (
     DeviceReport,
-    Message,
-    NodeTelemetry,
     Observation,
     Ping,
-    Pong,
     StatusQuery,
 )
-from tests.runtime.protocol_helpers import (
+from tests.support.core.idle import run
+from tests.support.core.machines import (
     decision,
     make_device,
     pass_time,
@@ -27,27 +25,7 @@ from tests.runtime.protocol_helpers import (
     runs,
     sent,
     submit,
-    tick,
 )
-
-NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
-
-
-def run(
-    device: DeviceMachine, from_s: float, until_s: float, *, edge_answers: bool = True
-) -> list[Message]:
-    """All messages to edge and controller."""
-    messages, at_s = [], from_s
-    while (at_s := max(at_s, device.next_tick_at_s)) < until_s:
-        out = device.handle(tick(at_s))
-        messages += sent(out, "up") + sent(out, "controller")
-        for ping in sent(out, "up") if edge_answers else ():
-            device.handle(
-                received(
-                    Pong(sequence=getattr(ping, "sequence", 0), nodes=NODES), at_s=at_s, source="up"
-                )
-            )
-    return messages
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from drlctl.runtime.core.device.lag_guard import SATURATED_S, LagGuard
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Instruction, Tick
 from drlctl.runtime.messages import Cancel, Outcome
-from tests.runtime.protocol_helpers import make_device, received, runs, sent, submit
+from tests.support.core.machines import make_device, received, runs, sent, submit
 
 DEADLINE_S = 0.2
 

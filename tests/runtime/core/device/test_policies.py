@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.connection import Connection
-from drlctl.runtime.core.policy import OwnDecision
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.messages import (
     Decision,
     DeviceReport,
-    Message,
     Observation,
     Outcome,
-    Reason,
     StartEpisode,
 )
 from drlctl.runtime.node.features.releases import HeldRelease
-from tests.runtime.protocol_helpers import (
+from tests.support.core.devices import EARLY, ON_DEVICE, FixedPolicy
+from tests.support.core.machines import (
     LOGITS,
-    FixedFallback,
     computed,
     decision,
     device_of,
@@ -39,42 +33,6 @@ from tests.runtime.protocol_helpers import (
     tick,
     tiny_manifest,
 )
-
-ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
-
-
-@dataclass(eq=False)
-class FixedPolicy:
-    """A policy whose digest repeats one character."""
-
-    character: str
-    decision: Decision | None = ON_EDGE
-    reason: Reason = "policy"
-    failure: str = ""
-    seen: Observation | None = None
-    observed: tuple[int, ...] = ()
-    fallback = FixedFallback(lambda _: EARLY)
-
-    @property
-    def digest(self) -> str:
-        return self.character * 64
-
-    def decide(self, observation: Observation) -> OwnDecision:
-        self.seen = observation
-        return OwnDecision(self.decision, self.reason, 0.001)
-
-    def keep_to(self, manifest: object, allowance: object, measured: object = ()) -> None:
-        """It has only one decision."""
-
-    def read(self, report: DeviceReport, at_s: float) -> None:
-        """It has no drift."""
-
-    def observe(self, request_id: int, outcome: Outcome) -> None:
-        self.observed += (request_id,)
-
-
-def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
-    return device.handle(received(message, at_s=at_s, source="controller"))
 
 
 def finish(device: DeviceMachine, request_id: int, at_s: float) -> tuple[Outcome, DeviceReport]:

@@ -17,7 +17,7 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Cancel, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals, summarise_goals
 from drlctl.runtime.messages.health import Condition
-from tests.runtime.protocol_helpers import LOGITS, computed, make_device, received, sent, submit
+from tests.support.core.machines import LOGITS, computed, make_device, received, sent, submit
 
 
 @pytest.fixture

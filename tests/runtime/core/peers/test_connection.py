@@ -9,7 +9,7 @@ from drlctl.runtime.core.peers.connection import MAX_TRANSFERS, Connection
 from drlctl.runtime.messages import Ping, Pong
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
-from tests.runtime.protocol_helpers import features, work
+from tests.support.core.machines import features, work
 
 TIMEOUT_S = 1.0
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import NodeTelemetry, Observation, Ping, Pong, Receipt, Result, Span
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.runtime.queue_simulation import KEY, Arrival, OneModelQueue, run, simulate
+from tests.support.core.queue_simulation import KEY, Arrival, OneModelQueue, run, simulate
 
 OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.core.queue.capacity import Capacity
 from drlctl.runtime.core.queue.fair_queue import FairQueue, Lane, Waiting
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.runtime.queue_simulation import Arrival, Fate, OneModelQueue, run, simulate
+from tests.support.core.queue_simulation import Arrival, Fate, OneModelQueue, run, simulate
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 WEIGHTS = st.sampled_from([0.25, 0.5, 1.0, 2.0, 4.0])

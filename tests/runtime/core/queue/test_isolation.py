@@ -15,7 +15,7 @@ import pytest
 
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.runtime.queue_simulation import (
+from tests.support.core.queue_simulation import (
     KEY,
     Arrival,
     Fate,

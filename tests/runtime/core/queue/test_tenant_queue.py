@@ -12,8 +12,8 @@ from drlctl.runtime.core.admission import compute_max_wait_s
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TenantBacklog
-from tests.runtime.fifo_queue import FifoQueue
-from tests.runtime.queue_simulation import KEY, Arrival, Fate, OneModelQueue, run, simulate
+from tests.support.core.fifo_queue import FifoQueue
+from tests.support.core.queue_simulation import KEY, Arrival, Fate, OneModelQueue, run, simulate
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")), admission=False)

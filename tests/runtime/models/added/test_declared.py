@@ -18,7 +18,7 @@ from drlctl.runtime.models.added.published import read_published_settings
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.training.model import _check_trainable
-from tests.runtime.models.onnx_files import (
+from tests.support.models.onnx_files import (
     COLOURS,
     EYE,
     PLAIN,

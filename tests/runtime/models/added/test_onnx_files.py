@@ -19,7 +19,7 @@ from drlctl.runtime.inference.engine import make_random_inputs
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import graph_variants
-from tests.runtime.models.onnx_files import (
+from tests.support.models.onnx_files import (
     COLOURS,
     EYE,
     add,

@@ -17,11 +17,11 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.runtime.models.output_networks import unlabelled_images
+from tests.support.models.output_networks import unlabelled_images
 
 pytestmark = pytest.mark.slow
 
-NETWORKS = "tests.runtime.models.output_networks"
+NETWORKS = "tests.support.models.output_networks"
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from drlctl.runtime.inference.predictions import (
     read_class_probabilities,
 )
 from drlctl.runtime.models.added.description import describe
-from tests.runtime.models.onnx_files import (
+from tests.support.models.onnx_files import (
     COLOURS,
     EYE,
     PLAIN,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -21,21 +20,12 @@ from drlctl.runtime.models.graph.pooling import pool_predictions
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.storage.files import write_atomically
-from tests.runtime.models.onnx_files import arrays, predictions, write
+from tests.support.models.onnx_files import arrays, predictions, write
+from tests.support.models.texts import declare
 
 TABLE = np.array([[50, 50], [1, -2], [4, -8], [-2, -5]], np.float32)
 """The vector of each token. 0 is the padding."""
 IDS = np.array([[0, 1, 2, 3, 0]])
-
-
-def declare(folder: Path, config: dict[str, Any], *further: str) -> None:
-    modules = [
-        {"type": f"sentence_transformers.models.{name}"}
-        for name in ("Transformer", "Pooling", *further)
-    ]
-    write_atomically(folder / "modules.json", json.dumps(modules).encode())
-    write_atomically(folder / "1_Pooling/config.json", json.dumps(config).encode())
 
 
 def write_encoder(folder: Path) -> str:

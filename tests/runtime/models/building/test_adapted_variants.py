@@ -4,7 +4,6 @@ outputs.
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Any
 
@@ -17,37 +16,19 @@ from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.models.added.spec import add_spec
-from drlctl.runtime.models.build import build_own, ensure_model
+from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.building import measure
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
-from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, arrays, paint, predictions, write
+from tests.support.models.adapted import BODY, SIGNATURE, add, colours
+from tests.support.models.onnx_files import EYE, PLAIN, arrays, predictions, write
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("_no_image_codecs", "_small_layers_gain_time"),
 ]
-
-BODY = f"{COLOURS}  y = MatMul(rgb, order)"
-SIGNATURE = "(float[1,3,16,16] x) => (float[1,3] y)"
-HALF_BLIND = 9 * EYE[::-1] * np.float32([1, 0.01, 0])
-"""Sure of blue, unsure of green, and wrong about red."""
-
-
-def colours(folder: Path) -> str:
-    """A data set with the same images in each split."""
-    images = paint(folder, blue="blue", green="lime", red="red")
-    for split in ("train", "val", "test"):
-        shutil.copytree(images, folder / "colours" / split)
-    return str(folder / "colours")
-
-
-def add(folder: Path, name: str, text: str, data: str, order: np.ndarray, **settings: Any) -> None:
-    options = ModelOptions(name=name, data=data, variants=("fp32",), settings=Settings(**settings))
-    build_own(add_spec(str(write(folder, text, order=order)), options))
 
 
 @pytest.fixture(autouse=True)

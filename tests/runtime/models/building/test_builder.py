@@ -18,9 +18,9 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building.builder import stage_as_specified
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
-from tests.runtime.models.datasets.writers import write_folder
-from tests.runtime.models.graphs import SHAPE, chain_of_blocks
-from tests.runtime.models.small_networks import stripes
+from tests.support.models.dataset_writers import write_folder
+from tests.support.models.graphs import SHAPE, chain_of_blocks
+from tests.support.models.small_networks import stripes
 
 SPEC = ModelSpec(
     name="own",

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 import pytest
 from onnx import numpy_helper
-from PIL import Image
 
 from drlctl.commands.model_text import print_added
 from drlctl.envs.cost import action_set
@@ -27,39 +26,21 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
 from drlctl.workflows.modelling.building import report
-from tests.drlctl.bundles import pretrained_bundle
-from tests.runtime.models.onnx_files import EYE, PLAIN, add, arrays, predictions, write
+from tests.support.models.evidence import (
+    BLUE,
+    BOTH,
+    RED,
+    TRUNK,
+    TRUNK_WEIGHTS,
+    add_with_images,
+    draw,
+)
+from tests.support.models.onnx_files import EYE, add, arrays, predictions, write
+from tests.support.policies.bundles import pretrained_bundle
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
 
-BOTH = ("fp32", "int8")
 DEGRADE = 'lossy.under_pressure=["all"]'
-RED, BLUE = (255, 0, 0), (0, 0, 255)
-TRUNK = (
-    "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps ="
-    " Relu(e)"
-)
-"""Three maps: the excess of red over green, that of blue over green, and green."""
-TRUNK_WEIGHTS = {
-    "excess": np.float32([[1, -1, 0], [0, -1, 1], [0, 1, 0]])[:, :, None, None],
-    "same": EYE[:, :, None, None],
-    "again": EYE[:, :, None, None],
-}
-
-
-def draw(seed: int, lamp: tuple[int, int, int] | None = None) -> np.ndarray:
-    """Grey noise uint8 [16, 16, 3], perhaps with a lamp in its first quarter."""
-    pixels = np.random.default_rng(seed).integers(0, 256, (16, 16, 1), np.uint8).repeat(3, axis=2)
-    if lamp is not None:
-        pixels[:8, :8] = lamp
-    return pixels
-
-
-def add_with_images(file: Path, images: Sequence[np.ndarray], **options: Any) -> Engine:
-    (sample := file.parent / "sample").mkdir()
-    for number, pixels in enumerate(images):
-        Image.fromarray(pixels).save(sample / f"{number}.png")
-    return add(file, unlabelled=str(sample), variants=BOTH, **PLAIN, **options)
 
 
 def add_classifier(folder: Path, images: Sequence[np.ndarray]) -> Engine:

@@ -19,7 +19,7 @@ from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Untraceable, export_graph
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.spec.zoo import ZOO
-from tests.runtime.models.building.test_evidence import (
+from tests.support.models.evidence import (
     BLUE,
     RED,
     TRUNK,
@@ -27,10 +27,10 @@ from tests.runtime.models.building.test_evidence import (
     add_with_images,
     draw,
 )
-from tests.runtime.models.graphs import run_each
-from tests.runtime.models.onnx_files import add, write
-from tests.runtime.models.small_networks import SIDE, stripes
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import run_each
+from tests.support.models.onnx_files import add, write
+from tests.support.models.small_networks import SIDE, stripes
+from tests.support.models.stages import stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs")]
 

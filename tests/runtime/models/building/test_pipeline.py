@@ -16,8 +16,8 @@ from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
-from tests.runtime.models.datasets.writers import write_folder
-from tests.runtime.models.small_networks import Skip, stripes
+from tests.support.models.dataset_writers import write_folder
+from tests.support.models.small_networks import Skip, stripes
 
 FACTORY = f"{__name__}:skipping"
 VARIANTS = ("fp32", "lowres", "pruned+int8", "slim")

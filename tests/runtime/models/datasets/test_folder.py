@@ -12,7 +12,7 @@ from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import folder
-from tests.runtime.models.datasets.writers import write_image
+from tests.support.models.dataset_writers import write_image
 
 GREY = np.arange(6 * 4, dtype=np.uint8).reshape(6, 4)
 COLOUR = np.arange(6 * 4 * 3, dtype=np.uint8).reshape(6, 4, 3)

@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.splitting import complete_splits
-from tests.runtime.models.datasets.writers import write_image
+from tests.support.models.dataset_writers import write_image
 
 
 def numbered(labels: np.ndarray) -> Examples:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import struct
 import uuid
-import wave
 from pathlib import Path
 
 import numpy as np
@@ -20,8 +19,8 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sounds import fit_samples, read_samples
 from drlctl.runtime.models.spec.options import ModelOptions
+from tests.support.models.sounds import RATE_HZ, save_sound
 
-RATE_HZ = 8000
 FACTORY = f"{__name__}:Loudness"
 
 
@@ -29,17 +28,6 @@ def read_sound(
     file: Path, shape: tuple[int, ...], rate_hz: int, *, standardise: bool = False
 ) -> np.ndarray:
     return fit_samples(read_samples(file, rate_hz), shape, standardise=standardise)
-
-
-def save_sound(path: Path, channels: np.ndarray, rate_hz: int = RATE_HZ) -> Path:
-    """Write int16 samples [T, number of channels]."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with wave.open(str(path), "wb") as file:
-        file.setnchannels(channels.shape[1])
-        file.setsampwidth(2)
-        file.setframerate(rate_hz)
-        file.writeframes(channels.astype("<i2").tobytes())
-    return path
 
 
 class Loudness(nn.Module):

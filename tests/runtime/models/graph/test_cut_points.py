@@ -19,7 +19,7 @@ from drlctl.runtime.models.graph.cut_points import (
     find_cuts,
 )
 from drlctl.runtime.models.graph.partition import stage_at
-from tests.runtime.models.graphs import (
+from tests.support.models.graphs import (
     CHANNELS,
     SHAPE,
     SIDE,
@@ -28,7 +28,7 @@ from tests.runtime.models.graphs import (
     chain_of_blocks,
     run,
 )
-from tests.runtime.models.stages import stage
+from tests.support.models.stages import stage
 
 SPEC = TensorSpec(shape=SHAPE, dtype="float32")
 TENSOR_BYTES = 4 * 4 * 6 * 6

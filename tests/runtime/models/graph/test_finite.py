@@ -9,7 +9,7 @@ from onnx import numpy_helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.cut_points import find_cuts, keep_finite_cuts
-from tests.runtime.models.graphs import SHAPE, GraphWriter
+from tests.support.models.graphs import SHAPE, GraphWriter
 
 IMAGE = np.ones(SHAPE, np.float32)
 

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from drlctl.runtime.models.learn.export import export_graph
-from tests.runtime.models.graphs import run
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import run
+from tests.support.models.stages import stage
 
 
 class MaskedSeries(nn.Module):

@@ -9,7 +9,7 @@ import pytest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.match_stages import stage_like
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from tests.runtime.models.graphs import (
+from tests.support.models.graphs import (
     CHANNELS,
     SHAPE,
     GraphWriter,
@@ -17,7 +17,7 @@ from tests.runtime.models.graphs import (
     chain_of_blocks,
     run,
 )
-from tests.runtime.models.stages import stage
+from tests.support.models.stages import stage
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from onnx import TensorProto, helper, numpy_helper
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.staged_graph import StagedGraph, list_reads
 from drlctl.runtime.models.quantise.graph_variants import int8
-from tests.runtime.models.graphs import run
+from tests.support.models.graphs import run
 
 pytestmark = pytest.mark.usefixtures("_small_layers_gain_time")
 

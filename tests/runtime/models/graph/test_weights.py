@@ -19,8 +19,8 @@ from drlctl.runtime.models.graph.weights import (
     list_detached_names,
 )
 from drlctl.runtime.models.quantise.graph_variants import int8
-from tests.runtime.models.graphs import SHAPE, assert_splits_transparently, chain_of_blocks, run
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import SHAPE, assert_splits_transparently, chain_of_blocks, run
+from tests.support.models.stages import stage
 
 pytestmark = pytest.mark.usefixtures("_small_layers_gain_time")
 

@@ -9,7 +9,7 @@ from torch import nn
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.exits import ExitPlace, _list_places, _trace, add_exits
-from tests.runtime.models.small_networks import Residual, image, random_norms
+from tests.support.models.small_networks import Residual, image, random_norms
 
 
 def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:

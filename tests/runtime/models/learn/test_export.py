@@ -12,8 +12,8 @@ from torch import nn
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.learn.export import KeywordInputs, export_graph
 from drlctl.runtime.models.networks.factories import make_network
-from tests.runtime.models.graphs import run
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import run
+from tests.support.models.stages import stage
 
 IMAGE = torch.zeros((1, 4))
 

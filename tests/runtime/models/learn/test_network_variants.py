@@ -12,7 +12,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.learn.network_variants import make_forms
 from drlctl.runtime.models.spec.variant_names import DENSE
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
-from tests.runtime.models.small_networks import SIDE, stripes
+from tests.support.models.small_networks import SIDE, stripes
 
 
 class RandomFeatures(nn.Module):

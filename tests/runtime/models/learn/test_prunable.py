@@ -11,7 +11,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.learn.network_variants import check_forms
 from drlctl.runtime.models.learn.trained_network import make_untrained_network
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
-from tests.runtime.models.small_networks import SIDE, image
+from tests.support.models.small_networks import SIDE, image
 
 
 class PixelSum(nn.Module):

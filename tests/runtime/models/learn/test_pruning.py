@@ -12,7 +12,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.pruning import prune, remove_channels
-from tests.runtime.models.small_networks import Residual, image, random_norms
+from tests.support.models.small_networks import Residual, image, random_norms
 
 
 def network() -> nn.Module:

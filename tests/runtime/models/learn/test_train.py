@@ -16,7 +16,7 @@ from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import (
+from tests.support.models.small_networks import (
     Residual,
     exit_accuracies,
     image,

@@ -29,7 +29,8 @@ from drlctl.runtime.models.learn.transfer import (
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import (
+from tests.support.models.pretrained import FACTORY, pretrained
+from tests.support.models.small_networks import (
     Residual,
     exit_accuracies,
     image,
@@ -38,37 +39,7 @@ from tests.runtime.models.small_networks import (
 )
 
 SIDE = 16
-FACTORY = f"{__name__}:pretrained"
 FIT = FitSpec(epochs=4, batch_size=20, learning_rate=0.02, max_shift_pixels=1)
-
-
-def pretrained() -> nn.Module:
-    """A user's network for 7 classes, whose forward method needs the batch size."""
-    return Pretrained()
-
-
-class Pretrained(nn.Module):
-    """Two convolutions and a linear layer."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first = nn.Sequential(
-            nn.Conv2d(3, 8, 3, 2, 1, bias=False), nn.BatchNorm2d(8), nn.ReLU()
-        )
-        self.second = nn.Sequential(
-            nn.Conv2d(8, 16, 3, 2, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()
-        )
-        self.third = nn.Sequential(
-            nn.Conv2d(16, 16, 3, 1, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()
-        )
-        self.last = nn.Linear(16, 7)
-
-    def forward(self, image: torch.Tensor) -> torch.Tensor:
-        """float32 [N, 3, H, W] -> logits [N, 7]"""
-        num = image.size(0)
-        x = self.second(self.first(image))
-        logits: torch.Tensor = self.last((x + self.third(x)).mean((2, 3)).view(num, -1))
-        return logits
 
 
 def frozen_names(network: nn.Module) -> set[str]:

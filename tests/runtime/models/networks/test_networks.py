@@ -23,8 +23,8 @@ from drlctl.runtime.models.networks.generator import generator
 from drlctl.runtime.models.networks.lstm import lstm
 from drlctl.runtime.models.networks.resnet import resnet
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
-from tests.runtime.models.graphs import assert_splits_transparently, run
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import assert_splits_transparently, run
+from tests.support.models.stages import stage
 
 pytestmark = pytest.mark.slow
 

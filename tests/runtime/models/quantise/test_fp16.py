@@ -8,8 +8,8 @@ from onnx import numpy_helper
 
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise.graph_variants import fp16
-from tests.runtime.models.graphs import CHANNELS, SHAPE, GraphWriter, run
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import CHANNELS, SHAPE, GraphWriter, run
+from tests.support.models.stages import stage
 
 
 def chain(writer: GraphWriter) -> list[str]:

@@ -10,7 +10,7 @@ from torch import nn
 
 from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.quantise.quantisation import quantise
-from tests.runtime.models.graphs import run
+from tests.support.models.graphs import run
 
 pytestmark = pytest.mark.slow
 

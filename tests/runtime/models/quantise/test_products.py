@@ -19,8 +19,8 @@ from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.quantise.graph_variants import int8
 from drlctl.runtime.models.quantise.products import find_products
 from drlctl.runtime.models.quantise.quantisation import quantise
-from tests.runtime.models.graphs import assert_splits_transparently, run, run_each
-from tests.runtime.models.stages import stage
+from tests.support.models.graphs import assert_splits_transparently, run, run_each
+from tests.support.models.stages import stage
 
 pytestmark = pytest.mark.long
 

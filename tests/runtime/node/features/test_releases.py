@@ -39,9 +39,9 @@ from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.core.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
-from tests.runtime.exact_site import ExactSite
-from tests.runtime.protocol_helpers import (
+from tests.support.core.devices import ON_DEVICE, ON_EDGE, FixedPolicy, tell
+from tests.support.core.exact_site import ExactSite
+from tests.support.core.machines import (
     CONTROLLER,
     LOGITS,
     computed,
@@ -54,7 +54,7 @@ from tests.runtime.protocol_helpers import (
     server_of,
     tiny_manifest,
 )
-from tests.runtime.protocol_helpers import decision as make_decision
+from tests.support.core.machines import decision as make_decision
 
 OLD = tiny_manifest()
 NEW = replace(OLD, classes=tuple(f"new {name}" for name in OLD.classes))

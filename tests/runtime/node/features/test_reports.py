@@ -9,7 +9,7 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.node.features.reports import DeviceReports
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     computed,
     decision,

@@ -34,7 +34,7 @@ from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.site_config import read_limits
-from tests.runtime.protocol_helpers import (
+from tests.support.core.machines import (
     LOGITS,
     decision,
     features,
@@ -46,7 +46,7 @@ from tests.runtime.protocol_helpers import (
     tick,
     tiny_manifest,
 )
-from tests.runtime.reuse_helpers import (
+from tests.support.core.reuse import (
     LOOK_S,
     ask,
     caching_device,

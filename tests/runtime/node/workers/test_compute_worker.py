@@ -19,7 +19,7 @@ from drlctl.runtime.inference.sessions import Cancellation, wait_unless_cancelle
 from drlctl.runtime.messages import Leaving, make_local_id
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.transport.codecs.payload import pack, unpack
-from tests.runtime.models.onnx_files import add, arrays, write
+from tests.support.models.onnx_files import add, arrays, write
 
 WAIT_S = 30.0
 

@@ -31,8 +31,8 @@ from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.node.workers import supervisor
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
-from tests.runtime.node.test_process import serving
+from tests.support.live.node_thread import serving
+from tests.support.live.waiting import wait_for_all_tiers, wait_until
 
 pytestmark = pytest.mark.live
 

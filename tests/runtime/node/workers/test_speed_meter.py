@@ -11,7 +11,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter, _Measurement
-from tests.runtime.live_helpers import wait_until
+from tests.support.live.waiting import wait_until
 
 STALLED = Timing(100.0, 0.01)
 

@@ -11,7 +11,7 @@ import pytest
 from drlctl.runtime.training.aggregation import AGGREGATORS
 from drlctl.runtime.training.aggregation.rules import krum, norm_clipped, trimmed_mean
 from drlctl.runtime.training.aggregation.server_optimiser import Adam, Momentum
-from tests.runtime.training.updates import updates_of
+from tests.support.training.updates import updates_of
 
 DELTAS = np.random.default_rng(7).normal(size=(9, 4)).astype(np.float32)
 COUNTS = [3, 1, 4, 1, 5, 9, 2, 6, 5]

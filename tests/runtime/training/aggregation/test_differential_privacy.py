@@ -17,7 +17,7 @@ from drlctl.runtime.training.aggregation.differential_privacy import (
     compute_private_mean,
     renyi_epsilon,
 )
-from tests.runtime.training.updates import updates_of
+from tests.support.training.updates import updates_of
 
 MNIST_FRACTION = 256 / 60_000
 

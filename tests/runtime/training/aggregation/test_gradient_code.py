@@ -30,7 +30,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate, Decode, LocalStep
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.training.trainers import make_trainer
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.training.facts import add_facts, make_prepare
+from tests.support.training.facts import add_facts, make_prepare
 
 SIZES = [(2, 1), (3, 1), (4, 1), (4, 2), (4, 3), (5, 2), (8, 1)]
 

@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.runtime.messages import Call, DataSpec, Message, Reply, StragglerSpec, TauSpec
 from drlctl.runtime.transport.frames import unseal
-from tests.runtime.training.cluster import LINK_S, Cluster, flat_cluster, job
+from tests.support.training.cluster import LINK_S, Cluster, flat_cluster, job
 
 WEIGHTS_S = 6.0
 

@@ -14,7 +14,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate
 from drlctl.runtime.training.role_assignment import NAMES_BYTES, assign_roles
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import check_sizes, seal
-from tests.runtime.training.cluster import flat_cluster, job
+from tests.support.training.cluster import flat_cluster, job
 
 
 def record(

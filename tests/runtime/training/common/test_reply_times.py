@@ -16,7 +16,7 @@ from drlctl.runtime.messages import DataSpec, Enrolment, FitReady, FitReport, Ta
 from drlctl.runtime.training import participant, session
 from drlctl.runtime.training.common.calls import STALLED
 from drlctl.runtime.training.federated.tasks import LocalSteps, StepsTaken
-from tests.runtime.training.cluster import Cluster, Node, job
+from tests.support.training.cluster import Cluster, Node, job
 
 pytestmark = pytest.mark.slow
 

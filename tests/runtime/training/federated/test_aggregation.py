@@ -15,7 +15,7 @@ from drlctl.runtime.training.common.tasks import Save
 from drlctl.runtime.training.federated.aggregation import RELEASES_NAME, Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 from drlctl.runtime.training.tau.control import TauState
-from tests.runtime.training.updates import updates_of
+from tests.support.training.updates import updates_of
 
 SIZE = 8
 PRIVACY = PrivacyConfig(max_norm=1.0, noise_multiplier=1.0, sampling_fraction=1.0)

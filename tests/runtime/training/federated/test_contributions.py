@@ -33,7 +33,7 @@ from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.gossip.tasks import GossipDone
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.training.cluster import SIZE, flat_cluster, job
+from tests.support.training.cluster import SIZE, flat_cluster, job
 
 BAD = [math.nan, math.inf, -math.inf, -1.0, 1e300]
 
@@ -187,7 +187,7 @@ def test_an_impossible_loss_surface_is_refused(estimate: tuple[float, float]) ->
 
 def test_a_client_without_examples_has_no_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """It could not send an update, and masks are scaled by numbers of examples."""
-    monkeypatch.setattr("tests.runtime.training.cluster.examples", lambda client: client)
+    monkeypatch.setattr("tests.support.training.cluster.examples", lambda client: client)
     cluster = flat_cluster(job())
     cluster.start()
     assert cluster.run().joined == ("device-1",)

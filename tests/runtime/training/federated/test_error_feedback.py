@@ -18,9 +18,9 @@ from drlctl.runtime.training.federated.update_codec import (
     UpdateCodec,
     derive_codec_seed,
 )
-from tests.runtime.training.cluster import flat_cluster, job
-from tests.runtime.training.facts import make_prepare
-from tests.runtime.training.wires import make_job
+from tests.support.training.cluster import flat_cluster, job
+from tests.support.training.facts import make_prepare
+from tests.support.training.wires import make_job
 
 
 def read(exchange: UpdateCodec, written: EncodedUpdate) -> np.ndarray:

@@ -11,7 +11,7 @@ import pytest
 from drlctl.runtime.core.events import TrainingTask
 from drlctl.runtime.messages import FitJob, Message, Round, RoundRecord, TauSpec
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated
-from tests.runtime.training.cluster import (
+from tests.support.training.cluster import (
     LINK_S,
     STEP_S,
     Cluster,
@@ -19,7 +19,7 @@ from tests.runtime.training.cluster import (
     job,
     loss_on_test_split,
 )
-from tests.runtime.training.federated.test_rounds import fedavg_by_hand
+from tests.support.training.fedavg import fedavg_by_hand
 
 ROUND_S = STEP_S + 4 * LINK_S
 """Of one step, over two links and back; and some milliseconds."""

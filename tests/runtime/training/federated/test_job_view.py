@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.messages import JobView, Message, Round, TauSpec
 from drlctl.runtime.training.federated.job_view import TAU_VALID_S, ClientJobView
 from drlctl.runtime.training.federated.tasks import StepsTaken
-from tests.runtime.training.cluster import STEP_S, flat_cluster, job
+from tests.support.training.cluster import STEP_S, flat_cluster, job
 
 FIRST = Round(round=1, tau=4, num_rounds=0, loss=2.0)
 SECOND = msgspec.structs.replace(FIRST, round=2, tau=8, num_rounds=1, loss=1.5, drift=0.3)

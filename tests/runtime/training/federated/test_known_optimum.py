@@ -17,7 +17,7 @@ from drlctl.runtime.training.aggregation.update import Update, Vector, find_defe
 from drlctl.runtime.training.federated.sampling import sample_uniformly
 from drlctl.runtime.training.tau.adaptive import LossSurface, combine_estimates
 from drlctl.runtime.training.tau.control import AdaptiveTau, RoundReport
-from tests.runtime.training.updates import estimate_of
+from tests.support.training.updates import estimate_of
 
 RATE = 0.2
 CLIENTS = tuple("abcdefghij")

@@ -36,7 +36,7 @@ from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Local
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import seal
-from tests.runtime.training.cluster import (
+from tests.support.training.cluster import (
     SESSION,
     STEP_S,
     Cluster,
@@ -46,25 +46,9 @@ from tests.runtime.training.cluster import (
     loss_on_test_split,
     optimum,
 )
+from tests.support.training.fedavg import fedavg_by_hand
 
 EVERYBODY = PrivacyConfig(max_norm=0.1, noise_multiplier=1.0, sampling_fraction=1.0)
-
-
-def fedavg_by_hand(num_rounds: int, tau: int, clients: int, rate: float = 0.5) -> list[np.ndarray]:
-    """Weights after each round: the mean of the clients' local results, weighted by their examples."""
-    weights, share = (
-        np.zeros(3),
-        np.array([examples(client) for client in range(clients)], dtype=np.float64),
-    )
-    trajectory = []
-    for _ in range(num_rounds):
-        local = [
-            optimum(client) + (1 - rate) ** tau * (weights - optimum(client))
-            for client in range(clients)
-        ]
-        weights = share / share.sum() @ np.stack(local)
-        trajectory.append(weights)
-    return trajectory
 
 
 @pytest.mark.parametrize("tau", [1, 4])

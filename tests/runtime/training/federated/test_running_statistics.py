@@ -36,9 +36,9 @@ from drlctl.runtime.training.gossip.sum_weight import GossipState
 from drlctl.runtime.training.gossip.tasks import Assess
 from drlctl.runtime.training.gossip.trainer import ObserverTrainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
-from tests.runtime.training.facts import make_prepare
-from tests.runtime.training.updates import updates_of
-from tests.runtime.training.wires import make_job
+from tests.support.training.facts import make_prepare
+from tests.support.training.updates import updates_of
+from tests.support.training.wires import make_job
 
 TRAINED, SIZE = 40, 43
 """Values that have gradients, and all values: three are running statistics."""

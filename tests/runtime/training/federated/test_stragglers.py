@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Contribution, DataSpec, FitReport, StragglerSpec
-from tests.runtime.training.cluster import Cluster, flat_cluster, job
-from tests.runtime.training.federated.test_rounds import fedavg_by_hand
+from tests.support.training.cluster import Cluster, flat_cluster, job
+from tests.support.training.fedavg import fedavg_by_hand
 
 SLOW = "device-3"
 

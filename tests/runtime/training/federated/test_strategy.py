@@ -24,11 +24,11 @@ from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import RunStrategy, StrategyStep
 from drlctl.site.folder import NODE_NAME
 from drlctl.site.machine import NodeOptions, read_machine
-from tests.runtime.training.cluster import SIZE, Cluster, Node, flat_cluster
-from tests.runtime.training.cluster import job as scripted_job
-from tests.runtime.training.facts import draw_first_weights
-from tests.runtime.training.wires import CYCLIC, FEDNOVA, make_job, wires
-from tests.security.test_members import make_machine
+from tests.support.site.machines import make_machine
+from tests.support.training.cluster import SIZE, Cluster, Node, flat_cluster
+from tests.support.training.cluster import job as scripted_job
+from tests.support.training.facts import draw_first_weights
+from tests.support.training.wires import CYCLIC, FEDNOVA, make_job, wires
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +76,7 @@ def test_a_mistake_fails_the_job_with_its_reason(
         f"class Mine:\n    def run_round(self, weights, clients):\n        {body}\n"
     )
     target = f"{tmp_path}/mine.py:Mine"
-    monkeypatch.setattr("tests.runtime.training.wires.STRATEGIES", (target,))
+    monkeypatch.setattr("tests.support.training.wires.STRATEGIES", (target,))
     with wires(make_job("federated", aggregator=identify_code(target))) as nodes:
         report = nodes.run()
     assert report.phase == "failed"

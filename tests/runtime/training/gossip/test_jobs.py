@@ -20,7 +20,7 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.transport.frames import count_frame_bytes, unseal
-from tests.runtime.training.cluster import LINK_S, Cluster, flat_cluster, job, optimum
+from tests.support.training.cluster import LINK_S, Cluster, flat_cluster, job, optimum
 
 
 def gossip_job(num_clients: int = 4, **changes: object) -> FitJob:

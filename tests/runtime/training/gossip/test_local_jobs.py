@@ -26,8 +26,8 @@ from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_job_network
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.role_assignment import assign_roles
-from tests.runtime.training.cluster import flat_cluster, job, optimum
-from tests.runtime.training.wires import make_job, wires
+from tests.support.training.cluster import flat_cluster, job, optimum
+from tests.support.training.wires import make_job, wires
 
 
 def test_clients_on_their_own_descend_on_their_own() -> None:

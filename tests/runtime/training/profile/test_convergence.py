@@ -11,33 +11,9 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.training.profile.convergence import ConvergenceModel, PowerLaw
+from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.convergence_fit import compute_relative_errors, fit, predict
-from drlctl.runtime.training.profile.recording import Recording
-from tests.runtime.training.updates import record_of
-
-MODEL = ConvergenceModel(
-    initial_loss=2.3, least_loss=0.1, knee_steps=25.0, sharpness=2.0, decay=0.5, half_tau=30.0, excess=0.1, excess_steps=8.0,
-    drift_odds=PowerLaw(scale=2.0, of_tau=0.3, of_loss=-0.5), surface=(PowerLaw(scale=3.0, of_loss=1.0), PowerLaw(), PowerLaw(of_tau=0.2)),
-)  # fmt: skip
-
-
-def modelled_run(taus: Sequence[int]) -> Recording:
-    """Rounds that follow MODEL."""
-    runs, records = MODEL.start(1), []
-    for number, tau in enumerate(taus, start=1):
-        drift, (surface,) = runs.advance(np.array([0]), np.array([tau]), compare=True)
-        assert surface is not None
-        records.append(
-            record_of(
-                number,
-                tau,
-                float(runs.loss[0]),
-                drift=float(drift[0]),
-                surface=msgspec.structs.astuple(surface),
-            )
-        )
-    return Recording(initial_loss=MODEL.initial_loss, rounds=tuple(records))
+from tests.support.training.convergence import MODEL, modelled_run
 
 
 def last_loss(taus: Sequence[int]) -> float:
@@ -112,7 +88,7 @@ def test_real_federated_runs_are_followed_at_taus_that_were_not_fitted() -> None
     """Digits and eight clients with unequal labels: after two runs with changing taus, the loss of
     two others is within a tenth.
     """
-    from tests.runtime.training.profile.federated_runs import record_run  # imports torch
+    from tests.support.training.federated_runs import record_run  # imports torch
 
     fitted = fit([record_run([2] * 15 + [40] * 3), record_run([20] * 3 + [5] * 12)])
     for taus in ([10] * 10, [30, 30, 15, 15, 3, 3, 3]):

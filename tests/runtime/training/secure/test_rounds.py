@@ -26,8 +26,8 @@ from drlctl.runtime.messages import (
     TauSpec,
 )
 from drlctl.runtime.training.secure.masker import LARGEST, make_secure_config
-from tests.runtime.training.cluster import FROZEN, Cluster, examples, flat_cluster, job
-from tests.runtime.training.federated.test_rounds import fedavg_by_hand
+from tests.support.training.cluster import FROZEN, Cluster, examples, flat_cluster, job
+from tests.support.training.fedavg import fedavg_by_hand
 
 UP = (MaskKeys, KeyShares, Contribution, Revealed)
 DOWN = (Masking, KeyBook, Round, Survivors)

@@ -31,8 +31,8 @@ from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
 from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.trainers import Trainer, make_trainer
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
-from tests.runtime.training.facts import make_prepare
-from tests.runtime.training.wires import make_job
+from tests.support.training.facts import make_prepare
+from tests.support.training.wires import make_job
 
 JOB = FitJob(
     network=NetworkSpec(arguments={"width": 0.25}),

@@ -16,7 +16,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
-from tests.runtime.training.wires import Fate, Wires, make_job, wires
+from tests.support.training.wires import Fate, Wires, make_job, wires
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from drlctl.runtime.training.tau.control import (
     count_affordable_steps,
     make_round_report,
 )
-from tests.runtime.training.updates import estimate_of, update_of
+from tests.support.training.updates import estimate_of, update_of
 
 SURFACE = LossSurface(lipschitz=2.0, smoothness=4.0, divergence=1.0)
 

@@ -9,7 +9,7 @@ import pytest
 
 from drlctl.runtime.training.tau.adaptive import combine_estimates
 from drlctl.runtime.training.tau.sketch import SKETCH_SIZE, Sketch
-from tests.runtime.training.updates import estimate_of
+from tests.support.training.updates import estimate_of
 
 NUM_ELEMENTS = 34_000
 

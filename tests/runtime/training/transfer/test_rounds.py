@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.messages import Contribution, FitJob, Message, Round, RoundRecord
-from tests.runtime.training.cluster import BASE, FROZEN, Cluster, flat_cluster, job
-from tests.runtime.training.federated.test_rounds import fedavg_by_hand
+from tests.support.training.cluster import BASE, FROZEN, Cluster, flat_cluster, job
+from tests.support.training.fedavg import fedavg_by_hand
 
 
 def transfer_job(**changes: object) -> FitJob:

@@ -1,0 +1,1 @@
+"""The core's state machines in virtual time."""

@@ -1,0 +1,1 @@
+"""Records, runs and summaries of experiments."""

@@ -1,0 +1,1 @@
+"""Random messages and faults for the state machines."""

@@ -1,0 +1,18 @@
+"""Metadata of text models."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from drlctl.runtime.storage.files import write_atomically
+
+
+def declare(folder: Path, config: dict[str, Any], *further: str) -> None:
+    modules = [
+        {"type": f"sentence_transformers.models.{name}"}
+        for name in ("Transformer", "Pooling", *further)
+    ]
+    write_atomically(folder / "modules.json", json.dumps(modules).encode())
+    write_atomically(folder / "1_Pooling/config.json", json.dumps(config).encode())

@@ -1,0 +1,1 @@
+"""A site's controller and members, without sockets."""
