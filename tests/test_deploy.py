@@ -100,7 +100,7 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     ],
 )
 def test_the_unit_follows_from_the_options(
-    tmp_path: Path, options: NodeOptions, readable: str, has_devices: bool
+    tmp_path: Path, options: NodeOptions, readable: str, *, has_devices: bool
 ) -> None:
     save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cpu",)).override(options)))
     lines = format_unit(make_node_unit(tmp_path), "shop").splitlines()

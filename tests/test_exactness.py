@@ -15,7 +15,7 @@ def test_every_real_model_has_a_trial() -> None:
     ("values", "is_equal"),
     [([640.01, 0.3], True), ([640, 0.29], False), ([640, np.nan], False), ([[640, 0.3]], False)],
 )
-def test_a_score_counts_beside_a_coordinate(values: list[float], is_equal: bool) -> None:
+def test_a_score_counts_beside_a_coordinate(values: list[float], *, is_equal: bool) -> None:
     difference = measure_difference({"output": np.array(values)}, {"output": np.array([640, 0.3])})
     assert (difference <= TOLERANCE) == is_equal
 

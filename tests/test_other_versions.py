@@ -289,7 +289,9 @@ def test_a_newer_model_works_unless_the_new_field_may_change_its_responses() -> 
     manifest = tiny_manifest()
     data = msgspec.json.encode(manifest)
     assert (
-        parse_manifest(msgspec.json.encode(with_field(data, "reading.new", False)), "it").version
+        parse_manifest(
+            msgspec.json.encode(with_field(data, "reading.new", value=False)), "it"
+        ).version
         == manifest.version
     )
     for path, value in (

@@ -27,7 +27,8 @@ import builtins, os, signal, socket, sys, types
 
 MODULES = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty"}
 PREFIXES = {
-    os: "getuid geteuid getgid getegid fork register_at_fork sched_ SCHED_ nice getpriority setpriority getloadavg killpg setsid"
+    os: "getuid geteuid getgid getegid fork register_at_fork sched_ SCHED_ nice"
+    " getpriority setpriority getloadavg killpg setsid"
     " mkfifo fchmod chown O_NOFOLLOW O_NONBLOCK O_DIRECTORY uname sysconf",
     signal: "SIGHUP SIGKILL SIGCONT SIGSTOP SIGUSR SIGALRM SIGQUIT alarm setitimer",
     socket: "AF_UNIX MSG_DONTWAIT",
@@ -35,7 +36,8 @@ PREFIXES = {
 
 
 def asked_by_drlctl():
-    return sys._getframe(2).f_globals.get("__name__", "").partition(".")[0] in ("drlctl", "__main__")
+    caller = sys._getframe(2).f_globals.get("__name__", "")
+    return caller.partition(".")[0] in ("drlctl", "__main__")
 
 
 def hidden(name):
@@ -111,7 +113,8 @@ def test_posix_is_gone(python: Python) -> None:
 def test_the_environments_play(python: Python) -> None:
     code = """
 import drlctl, gymnasium
-for env in gymnasium.make("drlctl/OffloadSim-v1"), gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=2):
+name = "drlctl/OffloadSim-v1"
+for env in gymnasium.make(name), gymnasium.make_vec(name, num_envs=2):
     env.reset(seed=0)
     env.action_space.seed(0)
     print(sum(env.step(env.action_space.sample())[1] for _ in range(30)) < 0)

@@ -37,6 +37,7 @@ SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\nsite
     [("deep_buffer", 6, False), ("deep_buffer", 4, True), ("far_controller", 4, False)],
 )
 def test_a_real_link(
+    *,
     digits_model: Path,
     tmp_path: Path,
     story: str,

@@ -39,10 +39,11 @@ from tests.support.models.onnx_files import EYE, PLAIN, write
 PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
 TECHNIQUE = re.compile(r' --technique (?:"[^"]+"|\S+)')
 SURVEY = (
-    "levels", "centralised", "decentralised", "hybrid", "federated learning", "aggregation frequency control", "gradient compression",
-    "DNN splitting", "knowledge transfer learning", "gossip training", "device-based", "edge-based", "edge-device", "edge-cloud",
-    "model compression", "model partition", "model early exit", "edge caching", "input filtering", "model selection", "multi-tenancy",
-    "application-specific optimisation",
+    "levels", "centralised", "decentralised", "hybrid", "federated learning",
+    "aggregation frequency control", "gradient compression", "DNN splitting",
+    "knowledge transfer learning", "gossip training", "device-based", "edge-based", "edge-device",
+    "edge-cloud", "model compression", "model partition", "model early exit", "edge caching",
+    "input filtering", "model selection", "multi-tenancy", "application-specific optimisation",
 )  # fmt: skip
 """Source: Zhou et al., Proceedings of the IEEE, 2019, sections III to V."""
 TINY = """name = "tiny"
@@ -188,8 +189,11 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.live
 def test_video(
-    run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:  # noqa: F811
+    run: Run,
+    run_here: RunHere,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The spot stays for two frames, and fades at an eighth of the resolution."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     options = shlex.split(

@@ -38,7 +38,9 @@ tables_from = "https://example.org/tables"
 
 [scenario.topology.uplink]
 delay_s = 0.01
-rate = { kind = "constant", bytes_per_s = { file = "links.csv", column = "mbit", where = { link = "wifi" }, scale = 125_000 } }
+[scenario.topology.uplink.rate]
+kind = "constant"
+bytes_per_s = { file = "links.csv", column = "mbit", where = { link = "wifi" }, scale = 125_000 }
 [scenario.objective]
 latency_per_s = 1.0
 
@@ -50,7 +52,8 @@ deadlines_s = { file = "chosen.csv", column = "limit ms", scale = 0.001 }
 as_accurate_as = "device"
 rows = [
   { name = "device", decision = { cuts = [1, 1] } },
-  { name = "theirs", own = true, published = { speed_up = 1.3 }, decision = { file = "chosen.csv", cuts = ["{where}", 1] } },
+  { name = "theirs", own = true, published = { speed_up = 1.3 }, \
+decision = { file = "chosen.csv", cuts = ["{where}", 1] } },
   { name = "rival", published = { speed_up = 1.1 } },
 ]
 """

@@ -67,7 +67,7 @@ def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("is_hard", [True, False])
-def test_a_light_device_is_served_beside_a_busy_one(is_hard: bool) -> None:
+def test_a_light_device_is_served_beside_a_busy_one(*, is_hard: bool) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)
     site = SiteSpec((50, 3), 0.3, edge, num_cameras=0, has_hard_deadlines=is_hard, duration_s=12)
     runs = [play_drlctl(site, seed) for seed in (1, 2, 3)]  # one has only about 36 light requests
@@ -125,7 +125,7 @@ def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
 
 
 def test_late_responses_do_not_keep_a_downlink_full() -> None:
-    """A response takes 72 ms, so the link carries 70 % of them, and the SLO has room for only two."""
+    """A response takes 72 ms, so the link carries 70 % of them, and only two fit in the SLO."""
     physics = play_drlctl(draw_site(95061)._replace(duration_s=8, disturbance=None), seed=2)
     assert physics.compute_on_time_percent() >= 55
 

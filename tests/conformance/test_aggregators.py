@@ -160,7 +160,7 @@ def test_aggregating_leaves_its_inputs_alone(aggregator: Aggregator) -> None:
 
 
 def test_running_statistics_are_averaged(aggregator: Aggregator) -> None:
-    """Running statistics of batch normalisation are averaged, and do not affect the other weights."""
+    """Running statistics of batch normalisation are averaged, and affect no other weights."""
     rng = np.random.default_rng(0)
     weights, alone = np.zeros(5, np.float32), np.zeros(3, np.float32)
     state, state_alone = aggregator.start(5), aggregator.start(3)

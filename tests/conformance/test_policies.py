@@ -59,7 +59,7 @@ OBSERVATIONS = st.builds(
     num_in_flight=_counts,
     arrival_rate_per_s=st.floats(0, 1e6),
     nodes=st.tuples(
-        _nodes(reachable=st.just(True)),
+        _nodes(reachable=st.just(value=True)),
         _nodes(reachable=st.booleans()),
         _nodes(reachable=st.booleans()),
     ),

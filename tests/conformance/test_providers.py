@@ -94,6 +94,7 @@ def test_results_are_those_of_the_cpu(
 
 
 def test_a_provider_that_fails_is_replaced(
+    *,
     provider: str,
     digits_model: Path,
     reference: Engine,
@@ -191,7 +192,7 @@ def test_the_fastest_is_found_by_measurement(digits_model: Path, images: np.ndar
 def test_nodes_report_their_providers(
     provider: str, digits_model: Path, reference: Engine, images: np.ndarray
 ) -> None:
-    """An edge computes with the first provider that works, and its status says which one that is."""
+    """An edge computes with the first provider that works, and its status names that one."""
     absent = next(name for name in PROVIDERS if name not in {*HERE, CPU})
     # Long, for busy hosts.
     topology = Topology(edge=TierConfig(providers=(absent, provider)), peer_timeout_s=30.0)

@@ -32,8 +32,9 @@ from tests.support.live.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "install", "profile", "train", "fit", "up", "init", "serve", "join", "token", "remove", "release",
-    "rollback", "move", "status", "infer", "frigate", "evaluate", "report", "study", "models",
+    "demo", "doctor", "install", "profile", "train", "fit", "up", "init", "serve", "join", "token",
+    "remove", "release", "rollback", "move", "status", "infer", "frigate", "evaluate", "report",
+    "study", "models",
 )  # fmt: skip
 
 

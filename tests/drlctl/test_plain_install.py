@@ -29,7 +29,8 @@ import sys
 
 class Missing:
     def find_spec(self, name, path, target=None):
-        if name in ("torch", "torch_pruning", "stable_baselines3", "sklearn", "onnxscript", "sympy"):
+        missing = ("torch", "torch_pruning", "stable_baselines3", "sklearn", "onnxscript", "sympy")
+        if name in missing:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 sys.meta_path.insert(0, Missing())

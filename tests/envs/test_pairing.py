@@ -32,7 +32,7 @@ def slower_model(host_full_model_s: float = 0.0101) -> Profile:
 
 @pytest.mark.parametrize("name", ["congested", "calm", "cellular"])
 def test_shipped_pairs_stay_as_they_are(name: str) -> None:
-    """The shipped scenarios and profile have the same machines, so none of their numbers changes."""
+    """The shipped scenarios and profile have the same machines, so all their numbers stay."""
     assert resolve(name, None) == (load_scenario(name), SHIPPED)
 
 
@@ -109,7 +109,7 @@ def test_a_slower_model_stretches_the_scenario() -> None:
 
 
 def test_no_other_model_changes_the_load() -> None:
-    """The scenario's own model, a fast one, and scenarios without emulated speeds keep their times."""
+    """The scenario's own model, a fast one, and scenarios without emulation keep their times."""
     congested, real = load_scenario("congested"), Scenario(name="real")
     assert stretch_to_model(congested, "digits-cnn", 1.0) == congested
     assert stretch_to_model(congested, "small", 0.002) == congested.replace_model("small")

@@ -44,7 +44,8 @@ from tests.support.models.onnx_files import paint, write
 from tests.support.policies.bundles import make_bundle
 
 NETWORK = """(float[1,3,16,16] x) => (float[1,2] y) {
-    a = Conv<pads=[1,1,1,1]>(x, first)  b = Relu(a)  c = Conv<pads=[1,1,1,1]>(b, second)  d = Relu(c)
+    a = Conv<pads=[1,1,1,1]>(x, first)  b = Relu(a)
+    c = Conv<pads=[1,1,1,1]>(b, second)  d = Relu(c)
     e = GlobalAveragePool(d)  f = Flatten(e)  y = MatMul(f, last)
 }"""
 SETTINGS = (

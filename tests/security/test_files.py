@@ -48,7 +48,7 @@ def test_the_services_start_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("token", "stays"), [("a" * 11, False), ("a" * 12, True)])
 def test_a_token_of_under_12_characters_is_replaced(
-    tmp_path: Path, token: str, stays: bool
+    tmp_path: Path, token: str, *, stays: bool
 ) -> None:
     (tmp_path / "http.token").write_text(token)
     assert (read_token(tmp_path) == token) == stays

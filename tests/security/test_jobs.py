@@ -27,7 +27,7 @@ from tests.support.training.invitations import JOB, hand, invitation, participan
     ("age_s", "is_valid"), [(-301, False), (-300, True), (300, True), (301, False)]
 )
 def test_a_signature_is_valid_within_five_minutes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_s: float, is_valid: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, age_s: float, *, is_valid: bool
 ) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
     device = participant(tmp_path)

@@ -80,7 +80,7 @@ def test_a_late_decision_is_pruned_unless_all_are_late() -> None:
     [(0.9, 1000, False), (1.2, 1000, True), (0.9, 0, True)],
 )
 def test_a_dearer_encoding_is_allowed_only_if_the_link_is_the_bottleneck(
-    link_share: float, error_price: float, is_allowed: bool
+    link_share: float, error_price: float, *, is_allowed: bool
 ) -> None:
     """`link_share`: the time of the plain upload, relative to that on the edge.
 

@@ -93,7 +93,7 @@ def test_replacing_leaves_exactly_the_new_bundle(path: Path) -> None:
 
 @pytest.mark.long
 def test_flipped_bits_never_change_a_loaded_bundle(path: Path) -> None:
-    """A bundle with one flipped bit is refused, or loads unchanged if the bit was in white space."""
+    """A bundle with one flipped bit is refused, or loads the same if the bit was in white space."""
     original = load_bundle(path)
     rng = np.random.default_rng(0)
     for name in (MANIFEST_NAME, WEIGHTS_NAME):
@@ -115,9 +115,14 @@ def test_flipped_bits_never_change_a_loaded_bundle(path: Path) -> None:
 
 
 WRONG: dict[str, object] = {
-    "exit_path_share": (0.0,), "expected_error": (1.5,), "exit_path_exit": (3,), "exit_ends": (), "result_bytes": -1.0,
-    "overheads": Overheads(base_s=-0.001), "exit_path_decision": (1,),
-}  # fmt: skip
+    "exit_path_share": (0.0,),
+    "expected_error": (1.5,),
+    "exit_path_exit": (3,),
+    "exit_ends": (),
+    "result_bytes": -1.0,
+    "overheads": Overheads(base_s=-0.001),
+    "exit_path_decision": (1,),
+}
 """Field -> an invalid value; for a field with an entry per exit path, an invalid first entry."""
 
 
@@ -205,7 +210,7 @@ _JSON = (
 def test_manifests_with_one_wrong_value_are_refused(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
-    """A manifest with one replaced value is refused, or loads unchanged if the value is equivalent."""
+    """A manifest with one replaced value is refused, or loads the same if that is equivalent."""
     path = tmp_path_factory.mktemp("wrong") / "bundle"
     saved = save_bundle(make_bundle(), path)
     manifest = json.loads((path / MANIFEST_NAME).read_bytes())

@@ -65,9 +65,11 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.messages import Observation
-observation = msgspec.json.decode(Path({str(tmp_path / "observation.json")!r}).read_bytes(), type=Observation)
+data = Path({str(tmp_path / "observation.json")!r}).read_bytes()
+observation = msgspec.json.decode(data, type=Observation)
 BundlePolicy(load_bundle(Path({str(tmp_path / "bundle")!r}))).decide(observation)
-print(sorted(name for name in sys.modules if name.split(".")[0] in ("torch", "stable_baselines3", "pickle")))
+unwanted = ("torch", "stable_baselines3", "pickle")
+print(sorted(name for name in sys.modules if name.split(".")[0] in unwanted))
 """
     root = Path(__file__).resolve().parents[3]
     done = subprocess.run(

@@ -55,9 +55,19 @@ def run(
         else DQNConfig(learning_starts=64)
     )
     return train(
-        *scenario_and_profile(), algo=algo, seed=1, out_dir=out_dir, timesteps=timesteps, num_envs=16, config=config,
-        decisions=cost_models()[1].decisions, num_evaluations=2, num_held_out=4, resume=resume, executor=executor,
-    )  # fmt: skip
+        *scenario_and_profile(),
+        algo=algo,
+        seed=1,
+        out_dir=out_dir,
+        timesteps=timesteps,
+        num_envs=16,
+        config=config,
+        decisions=cost_models()[1].decisions,
+        num_evaluations=2,
+        num_held_out=4,
+        resume=resume,
+        executor=executor,
+    )
 
 
 @pytest.fixture(scope="module")

@@ -91,7 +91,7 @@ def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
 
 @pytest.mark.long
 def test_factors_far_from_the_start_are_found() -> None:
-    """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
+    """In `grocery-private`, tuning gets within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
     decisions = build_action_set_costs(scenario, profile).decisions

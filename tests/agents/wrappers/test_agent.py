@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
     [("ppo", True, None), ("dqn", False, ("deadline", "cost")), ("maskable", False, None)],
 )
 def test_the_file_decides_as_the_agent_in_its_environment(
-    tmp_path: Path, algorithm: str, has_job: bool, view: Any
+    tmp_path: Path, algorithm: str, *, has_job: bool, view: Any
 ) -> None:
     scenario = make_job_scenario()
     scenario, profile = with_job(scenario, make_profile(scenario), BESIDE if has_job else None)

@@ -132,9 +132,18 @@ def test_plain_ppo_becomes_cheaper_than_greedy() -> None:
     """With the settings of examples/train_sb3.py, after a fifth of its decisions."""
     env = drlctl.make_sb3_vec("congested", 64)
     agent = PPO(
-        "MultiInputPolicy", env, n_steps=32, batch_size=256, n_epochs=4, learning_rate=1e-3, gamma=0.9, gae_lambda=0.6, ent_coef=0.01,
-        seed=0, device="cpu",
-    )  # fmt: skip
+        "MultiInputPolicy",
+        env,
+        n_steps=32,
+        batch_size=256,
+        n_epochs=4,
+        learning_rate=1e-3,
+        gamma=0.9,
+        gae_lambda=0.6,
+        ent_coef=0.01,
+        seed=0,
+        device="cpu",
+    )
     agent.learn(50_000)
     scenario, profile = resolve("congested", None)
     held_out = HeldOut(scenario, profile, env.get_attr("cost_model")[0].decisions, 32)

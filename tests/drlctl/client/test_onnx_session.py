@@ -253,7 +253,7 @@ def test_strings_and_maps_are_offloaded(tmp_path: Path, serve: Serve) -> None:
 @pytest.mark.live
 @pytest.mark.parametrize("is_watched", [True, False])
 def test_other_weights_never_get_the_sites_result(
-    session: Any, file: Path, is_watched: bool, caplog: pytest.LogCaptureFixture
+    session: Any, file: Path, *, is_watched: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     weight = onnxruntime.OrtValue.ortvalue_from_numpy(np.array(5, np.float32))
     adapted = onnxruntime.SessionOptions()
@@ -276,6 +276,7 @@ def test_other_weights_never_get_the_sites_result(
     [("", (), "no site"), ("<seed=1.0>", (), "seed"), ("", (1,), "seed")],
 )
 def test_seeded_random_numbers_stay_local(
+    *,
     tmp_path: Path,
     attribute: str,
     seeds: tuple[int, ...],
@@ -402,7 +403,8 @@ adapted.add_initializer("w", weight)
 sessions = [Alias(copy("older")), Alias(copy("adapted"), adapted)]
 drlctl.patch_onnxruntime()
 drlctl.patch_onnxruntime()
-for session in [*sessions, Alias(copy("alias")), Subclass(copy("subclass")), drlctl.InferenceSession(copy("own"))]:
+later = [Alias(copy("alias")), Subclass(copy("subclass")), drlctl.InferenceSession(copy("own"))]
+for session in [*sessions, *later]:
     session.run(None, feed)
 wrap_onnx_model(onnx.load({str(file)!r}))(list(feed.values()))
 """

@@ -73,7 +73,7 @@ def test_a_device_joins_and_decides_with_the_served_bundle(shared: DaemonProcess
 
 
 def test_a_machine_that_was_just_added_is_a_member(shared: DaemonProcess) -> None:
-    """On a fast host, the nodes of `drlctl up` ask before the controller's next look at its folder."""
+    """On a fast host, the nodes of `drlctl up` ask before the controller rereads its folder."""
     for name in ("node-a", "node-b", "node-c"):
         prepare_node(shared.site, name, "cloud", NodeOptions(), name)
         with asker(shared.address, str(shared.site / name / "keys")) as machine:

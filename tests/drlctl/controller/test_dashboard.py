@@ -121,6 +121,7 @@ def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_pric
 
 @pytest.mark.parametrize("has_labels", [True, False])
 def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_labels(
+    *,
     has_labels: bool,
 ) -> None:
     model = true_model()

@@ -40,7 +40,7 @@ from tests.support.site.fleet import MISS_COST, Device, Honest, idle, run
         ([2.0] * 3, False),
     ],
 )
-def test_the_vote_of_a_device(costs: list[float], is_for: bool | None) -> None:
+def test_the_vote_of_a_device(costs: list[float], *, is_for: bool | None) -> None:
     vote = compute_vote([TurnPair(Totals(1, 0, 1.0), Totals(1, 0, cost)) for cost in costs])
     assert (vote and vote.is_for) == is_for
 
@@ -97,11 +97,11 @@ def test_the_candidate_has_one_turn_of_each_round_and_on_average_the_middle_one(
         ("++!!", False),
     ],
 )
-def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, result: bool | None) -> None:
+def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, *, result: bool | None) -> None:
     kinds = {
-        "+": Vote(True, "", is_final=False),
-        "-": Vote(False, "", is_final=False),
-        "!": Vote(False, ""),
+        "+": Vote(is_for=True, reason="", is_final=False),
+        "-": Vote(is_for=False, reason="", is_final=False),
+        "!": Vote(is_for=False, reason=""),
         "?": None,
     }
     majority = find_majority([kinds[each] for each in votes])
@@ -173,7 +173,7 @@ def test_a_harmed_device_leaves_the_canary_while_the_others_go_on() -> None:
 @pytest.mark.parametrize(
     "has_turns", [False, True], ids=["no device takes part", "the fallback decides"]
 )
-def test_a_candidate_that_decides_nothing_fails(has_turns: bool) -> None:
+def test_a_candidate_that_decides_nothing_fails(*, has_turns: bool) -> None:
     def device(canary: Canary, name: str, *_: object) -> None:
         for _ in range(5):
             canary.add(

@@ -52,7 +52,7 @@ def test_every_form_of_a_frame_gives_the_same_row(device: str) -> None:
 
 @pytest.mark.parametrize("exact", [False, True])
 def test_only_a_response_that_is_not_exact_has_a_header(
-    device: str, monkeypatch: pytest.MonkeyPatch, exact: bool
+    device: str, monkeypatch: pytest.MonkeyPatch, *, exact: bool
 ) -> None:
     infer = Client.infer
 

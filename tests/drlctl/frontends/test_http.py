@@ -68,7 +68,7 @@ def curl(*arguments: object) -> Any:
 
 @pytest.mark.parametrize("is_binary", [True, False])
 def test_tritons_client_gets_the_outputs_of_the_untouched_file(
-    frontend: str, models: dict[str, Path], triton: Any, is_binary: bool
+    frontend: str, models: dict[str, Path], triton: Any, *, is_binary: bool
 ) -> None:
     values = (tomato().transpose(2, 0, 1)[None] / 255).astype(np.float32)
     (expected,) = ort.InferenceSession(models["net"].parents[1] / "tomatoes.onnx").run(

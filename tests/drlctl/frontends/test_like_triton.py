@@ -199,6 +199,7 @@ def test_tensors_are_equal(places: tuple[str, str], model: str, data: st.DataObj
     seed=st.integers(0, 1000),
 )
 def test_classes_are_equal(
+    *,
     places: tuple[str, str],
     model: str,
     output: str,

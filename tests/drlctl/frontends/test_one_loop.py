@@ -199,6 +199,7 @@ def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
     monkeypatch: pytest.MonkeyPatch,
     path: str,
     datatype: bytes,
+    *,
     is_in_loop: bool,
 ) -> None:
     def name_thread(*_: object) -> None:
@@ -294,7 +295,7 @@ def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Pa
 
 @pytest.mark.parametrize("as_tensor", [False, True])
 def test_the_worker_reads_a_webp_file_before_the_device_does(
-    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, as_tensor: bool
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, *, as_tensor: bool
 ) -> None:
     Image.fromarray(tomato()).save(file := io.BytesIO(), "WEBP")
     monkeypatch.setattr(

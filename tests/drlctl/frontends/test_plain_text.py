@@ -31,8 +31,10 @@ from tests.support.models.texts import declare
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "red", "green"]
 INPUTS = [TensorType(name=name, dtype="int64", shape=(1, None)) for name in TOKEN_INPUTS]
-ENCODER = """(int64[N,T] input_ids, int64[N,T] attention_mask, int64[N,T] token_type_ids) => (float[N,T,2] last_hidden_state) {
-    a = Gather(words, input_ids)  b = Gather(segments, token_type_ids)  last_hidden_state = Add(a, b)
+ENCODER = """(int64[N,T] input_ids, int64[N,T] attention_mask, int64[N,T] token_type_ids)
+=> (float[N,T,2] last_hidden_state) {
+    a = Gather(words, input_ids)  b = Gather(segments, token_type_ids)
+    last_hidden_state = Add(a, b)
 }"""
 
 

@@ -199,12 +199,14 @@ def test_a_camera_over_http_is_live(container: str) -> None:
 
 
 def test_the_user_can_say_what_a_source_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    def count(source: str, is_live: bool | None, most: int) -> int:
+    def count(source: str, *, is_live: bool | None, most: int) -> int:
         with closing(follow_frames(source, is_live)) as frames:
             return len(list(itertools.islice(frames, most)))
 
     clip, snapshot = record(f"{FRAGMENTS} a.mp4"), record("-frames:v 1 a.jpg")
     monkeypatch.setattr(video, "TRIAL_S", 0.0)  # so every body without a length is too slow
     with serve(Chunks) as slow, serve(Files) as camera:
-        assert count(f"{slow}/{clip}", False, 2 * NUM_FRAMES) == NUM_FRAMES
-        assert [count(f"{camera}/{snapshot}", is_live, 3) for is_live in (None, True)] == [1, 3]
+        assert count(f"{slow}/{clip}", is_live=False, most=2 * NUM_FRAMES) == NUM_FRAMES
+        assert [
+            count(f"{camera}/{snapshot}", is_live=is_live, most=3) for is_live in (None, True)
+        ] == [1, 3]

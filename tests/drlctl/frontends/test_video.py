@@ -111,7 +111,7 @@ def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) ->
 
 @pytest.mark.parametrize(("transfer", "is_hdr"), [(1, False), (16, True), (18, True)])
 def test_an_hdr_video_gets_a_warning(
-    tmp_path: Path, transfer: int, is_hdr: bool, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, transfer: int, *, is_hdr: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     list(read_frames(str(write_video(tmp_path / "phone.mkv", [tomato()], transfer=transfer))))
     assert ("is HDR" in caplog.text) == is_hdr

@@ -38,7 +38,7 @@ def test_it_stops_without_an_error_while_a_page_follows_a_stream(
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:
+def test_a_large_body_arrives_whole(certificate: Path, *, has_tls: bool) -> None:
     used = certificate if has_tls else None
     body = random.randbytes(3_000_000)
     with (

@@ -47,6 +47,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def test_tiny_chunks_after_a_refusal_are_not_parsed_and_the_connection_ends(
     certificate: Path,
     monkeypatch: pytest.MonkeyPatch,
+    *,
     has_tls: bool,
 ) -> None:
     parsed: list[bytes] = []

@@ -152,7 +152,7 @@ def test_a_stuck_release_names_the_node() -> None:
 
 
 @pytest.mark.parametrize(("killed", "goes_back"), [("edge", True), ("a b", True), ("a", False)])
-def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, goes_back: bool) -> None:
+def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, *, goes_back: bool) -> None:
     supervisor = started(old := version("old"))
     supervisor.offer(new := version("new"), "direct")
     hear(supervisor, 0.0, edge=new, a=new, b=new, c=new)

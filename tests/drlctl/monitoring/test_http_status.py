@@ -119,7 +119,7 @@ def test_https(certificate: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("with_certificate", [False, True])
 def test_silent_clients_lock_nobody_out(
-    certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool
+    certificate: Path, monkeypatch: pytest.MonkeyPatch, *, with_certificate: bool
 ) -> None:
     """However many there are.
 
@@ -159,7 +159,7 @@ def shake_hands(pages: HttpStatus, trusted: str, name: str) -> None:
 
 @pytest.mark.parametrize("can_write", [True, False])
 def test_a_client_keeps_its_trust_when_the_address_changes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_write: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, can_write: bool
 ) -> None:
     make_keys(tmp_path)
     monkeypatch.setattr(tls, "RENEW_S", 1e-6)
@@ -208,7 +208,7 @@ def test_a_host_without_ipv6_gets_a_message(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("has_tls", [False, True])
 @pytest.mark.parametrize(("num_sent", "num_answered"), [(16, 16), (300, 0)])
 def test_only_few_requests_may_wait_on_a_connection(
-    certificate: Path, has_tls: bool, num_sent: int, num_answered: int
+    certificate: Path, *, has_tls: bool, num_sent: int, num_answered: int
 ) -> None:
     used = certificate if has_tls else None
     with (
@@ -230,7 +230,7 @@ def test_many_short_headers_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_unread_responses_share_one_budget(
-    certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool
+    certificate: Path, monkeypatch: pytest.MonkeyPatch, *, has_tls: bool
 ) -> None:
     monkeypatch.setattr(http_connection, "MAX_UNSENT_BYTES", 1_000_000)
     used = certificate if has_tls else None

@@ -83,12 +83,14 @@ def test_clients_cannot_make_labels_without_limit() -> None:
     """However many kinds of decisions they choose, every request counts."""
     ended = EndedRequests()
     for exit in range(2 * MAX_KINDS):
-        ended.add(
-            Plan(decision((0, 0), exit), CLOUD, (False, False, True), (0.0, 0.0, 0.1), False),
-            "client",
-            "ok",
-            0.1,
+        plan = Plan(
+            decision=decision((0, 0), exit),
+            losses="",
+            top=CLOUD,
+            has_stages=(False, False, True),
+            reference_s=(0.0, 0.0, 0.1),
         )
+        ended.add(plan, "client", "ok", 0.1)
 
     counted = ended.decisions()
     assert len(counted) == MAX_KINDS + 1

@@ -75,6 +75,7 @@ def joined(
     tier: str,
     controller: str,
     upstream: str = "",
+    *,
     name: str = "",
     frontend: HttpFrontend | None = None,
     **more: Any,
@@ -543,7 +544,7 @@ def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(
 @pytest.mark.live
 @pytest.mark.parametrize("is_http", [False, True])
 def test_the_canary_withdraws_a_model_that_does_not_take_the_clients_tensors(
-    site: Path, versions: tuple[Built, Built], is_http: bool
+    site: Path, versions: tuple[Built, Built], *, is_http: bool
 ) -> None:
     body = json.dumps(
         {"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}

@@ -125,9 +125,10 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
     before = device.infer(MODEL, image, DEADLINE_S, ON_EDGE)
 
     def ask() -> set[str]:
-        return {
-            device.infer(MODEL, image, DEADLINE_S, ON_EDGE).status for _ in iter(stop.is_set, True)
-        }
+        seen = set()
+        while not stop.is_set():
+            seen.add(device.infer(MODEL, image, DEADLINE_S, ON_EDGE).status)
+        return seen
 
     with ThreadPoolExecutor() as pool:
         statuses = pool.submit(ask)

@@ -44,7 +44,7 @@ def restarts(unsteady: Unsteady) -> Restarter:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_pauses_grow(unsteady: Unsteady, restarts: Restarter, fails: bool) -> None:
+def test_pauses_grow(unsteady: Unsteady, restarts: Restarter, *, fails: bool) -> None:
     """The first restart is immediate, whether the process ends soon after its start or does not
     start.
     """
@@ -82,9 +82,12 @@ def test_a_steady_process_starts_again_at_once(unsteady: Unsteady, restarts: Res
 
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_known_node_starts_before_the_site_is_prepared(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_removed: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_removed: bool
 ) -> None:
-    code = """import os, sys; open(sys.argv[1], "x").write(str(os.getpid())); print('{"ready": true}', flush=True); sys.stdin.read()"""
+    code = (
+        """import os, sys; open(sys.argv[1], "x").write(str(os.getpid())); """
+        """print('{"ready": true}', flush=True); sys.stdin.read()"""
+    )
     monkeypatch.setattr(
         services.Unit,
         "command",

@@ -26,7 +26,7 @@ CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"p
 
 
 def device_after(*decisions: Decision) -> StatusReport:
-    """A device that has answered requests with these decisions, each within 30 ms, and refused one."""
+    """A device that served requests with these decisions, each within 30 ms, and refused one."""
     device = make_device()
     for number, chosen in enumerate(decisions):
         device.handle(submit(number, 1.0 + number, chosen))

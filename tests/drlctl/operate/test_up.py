@@ -1,4 +1,7 @@
-"""What only `drlctl up` does. tests/drlctl/site/test_both_ways.py has what it shares with any site."""
+"""What only `drlctl up` does.
+
+tests/drlctl/site/test_both_ways.py has what it shares with any site.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,9 @@ def test_a_choice_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -
     assert not Allowance(None, ("int8",)).allows(measured, lossy)
     assert Allowance(None, names).allows(measured, lossy)
     assert Allowance(None, ("all",)).allows(measured, lossy)
-    assert not Allowance(True, ("all",)).allows(OWN, lossy), "nobody has measured it"
+    assert not Allowance(degrades=True, techniques=("all",)).allows(OWN, lossy), (
+        "nobody has measured it"
+    )
 
 
 def test_only_a_shipped_model_is_lossy_by_default() -> None:
@@ -139,7 +141,7 @@ def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> Non
     [([], False), (['lossy.always=["confident-exits"]'], True)],
 )
 def test_the_switch_for_confident_exits_allows_only_those(
-    settings: list[str], is_allowed: bool
+    settings: list[str], *, is_allowed: bool
 ) -> None:
     profile = build_manifest_profile(OWN)
     variants = {
@@ -197,7 +199,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(
         }
 
     assert SiteConfigurator.read_limits(read_site_config(tmp_path)).allowance == Allowance(
-        False, ("int8",)
+        degrades=False, techniques=("int8",)
     )
 
 

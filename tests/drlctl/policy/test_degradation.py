@@ -179,7 +179,7 @@ def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None
 @pytest.mark.parametrize(
     ("cap", "exact", "variant"), [(1.0, False, "int8"), (1.0, True, "fp32"), (0.5, False, "fp32")]
 )
-def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, exact: bool, variant: str) -> None:
+def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, *, exact: bool, variant: str) -> None:
     scenario = scenario_of([DEGRADE, f"lossy.max_share={cap}"])
     device = make_device(
         manifest=LADDER, limits=scenario.episode_limits, fallback=lambda _: ON_EDGE
@@ -242,7 +242,7 @@ def test_a_response_names_the_exit_that_was_taken_and_inexact_reuse(
 
 @pytest.mark.parametrize(("spare_share", "is_kept"), [(0.9, False), (1.1, True)])
 def test_the_full_model_must_leave_time_for_half_of_the_requests_that_arrive_while_it_waits(
-    spare_share: float, is_kept: bool
+    spare_share: float, *, is_kept: bool
 ) -> None:
     """Four requests arrive during the wait, and each would occupy the link for 10 s.
 

@@ -65,8 +65,16 @@ def test_damaged_policies_and_those_of_other_models_are_refused() -> None:
 
 
 VIEW = JobView(
-    num_rounds=3, tau=5, num_steps=4, since_s=0.6, last_round_s=0.9, loss=1.0, loss_drop=0.25, outstanding_bytes=0.0, tau_due=True
-)  # fmt: skip
+    num_rounds=3,
+    tau=5,
+    num_steps=4,
+    since_s=0.6,
+    last_round_s=0.9,
+    loss=1.0,
+    loss_drop=0.25,
+    outstanding_bytes=0.0,
+    tau_due=True,
+)
 
 
 def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
@@ -77,7 +85,7 @@ def test_a_tau_is_decided_with_a_request_where_one_is_due() -> None:
 
 
 def test_the_policy_decides_with_old_reports() -> None:
-    """Behind a full buffer all reports are old, and the policy has learned that in varied episodes."""
+    """Behind a full buffer all reports are old, as the policy has learned in varied episodes."""
     assert (
         start(make_bundle()).decide(make_observation(edge__age_s=3.0, cloud__age_s=3.0)).reason
         == "policy"

@@ -258,15 +258,16 @@ ANY, AMOUNT = (
 @pytest.mark.long
 @settings(max_examples=40)
 @given(
-    ANY,
-    ANY,
-    AMOUNT,
-    AMOUNT,
-    st.sampled_from([0, 1, 2**64 - 1]),
-    st.sampled_from(["ok", "deadline"]),
-    st.booleans(),
+    rate=ANY,
+    delay_s=ANY,
+    busy_s=AMOUNT,
+    deadline_s=AMOUNT,
+    count=st.sampled_from([0, 1, 2**64 - 1]),
+    status=st.sampled_from(["ok", "deadline"]),
+    is_known=st.booleans(),
 )
 def test_no_report_breaks_the_controller_or_its_page(
+    *,
     rate: float,
     delay_s: float,
     busy_s: float,

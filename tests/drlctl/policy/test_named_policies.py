@@ -56,7 +56,8 @@ class Own:
         if seen.request_id == {HANG}: threading.Event().wait()
         variant = "int4" if seen.request_id == {FORBIDDEN} else "fp32"
         route = f"{{self.ended}} {{self.slowest_s * seen.nodes[1].time_factor:.3f}}"
-        return Decision(model=seen.model, variant=variant, cuts=(numpy.int64(1), 2), exit=1, tau=7, route=route)
+        cuts = (numpy.int64(1), 2)
+        return Decision(model=seen.model, variant=variant, cuts=cuts, exit=1, tau=7, route=route)
 """
 
 

@@ -316,7 +316,7 @@ def _without_log() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def play(seed: int, is_large: bool) -> None:
+def play(seed: int, *, is_large: bool) -> None:
     with (
         tempfile.TemporaryDirectory() as root,
         pytest.MonkeyPatch.context() as patch,

@@ -196,7 +196,7 @@ def test_a_member_returns_only_while_its_token_admits_it(site: VirtualSite) -> N
 
 
 @pytest.mark.parametrize("has_left", [False, True])
-def test_a_removal_bans_the_key_and_spares_the_token(site: VirtualSite, has_left: bool) -> None:
+def test_a_removal_bans_the_key_and_spares_the_token(site: VirtualSite, *, has_left: bool) -> None:
     token = make_token(site, uses=1)
     pod = start_pod(site, "pod", token)
     if has_left:

@@ -172,7 +172,7 @@ def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> 
 
 @pytest.mark.parametrize(("is_direct", "of_device"), [(False, ["box"]), (True, ["box", "big"])])
 def test_each_machine_learns_of_the_servers_that_it_sends_to(
-    site: Site, is_direct: bool, of_device: list[str]
+    site: Site, *, is_direct: bool, of_device: list[str]
 ) -> None:
     tiers: dict[str, Tier] = {"box": "edge", "big": "cloud", "pi": "device"}
     for name, tier in tiers.items():
@@ -196,10 +196,10 @@ def test_each_machine_learns_of_the_servers_that_it_sends_to(
     ],
 )
 def test_a_device_learns_where_an_edge_is(
-    site: Site, tmp_path: Path, source: str, is_exact: bool, hosts: list[str]
+    site: Site, tmp_path: Path, source: str, *, is_exact: bool, hosts: list[str]
 ) -> None:
     site.start("pi", "device")
-    site.start("box", "edge", source, Place(hosts=("10.0.0.5",), port=7000), is_exact)
+    site.start("box", "edge", source, Place(hosts=("10.0.0.5",), port=7000), is_exact=is_exact)
     membership = dict(site.registry.take_changes())[b"pi"]
     assert isinstance(membership, Membership)
     ensure_own_key(tmp_path)

@@ -57,6 +57,7 @@ def upgrade(monkeypatch: pytest.MonkeyPatch, changed: str = "features") -> None:
 @pytest.mark.parametrize("decides_tau", [False, True])
 def test_a_device_decides_with_the_pretrained_policy_and_warns(
     changed: str,
+    *,
     decides_tau: bool,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,

@@ -44,7 +44,7 @@ def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_of_this_site", [True, False])
 def test_an_unknown_token_does_not_wait_for_the_time_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_of_this_site: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_of_this_site: bool
 ) -> None:
     monkeypatch.setattr("drlctl.site.machine.RESPONSE_S", 3600.0)
     monkeypatch.setattr("drlctl.site.machine.GLANCE_S", 0.0)

@@ -605,7 +605,7 @@ class Owner(RuleBasedStateMachine):
         self.wanted = dict(self.by_release[order_rollback(self.site)[0].number])
 
     @rule(passes_canary=st.booleans())
-    def let_the_controller_work(self, passes_canary: bool) -> None:
+    def let_the_controller_work(self, *, passes_canary: bool) -> None:
         carry_out(self.site, passes_canary=passes_canary)
 
     @invariant()

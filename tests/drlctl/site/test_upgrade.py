@@ -54,7 +54,8 @@ from drlctl.site.releases import ReleaseFolder
 releases = ReleaseFolder(Path(sys.argv[1]))
 bundle = releases.policy(releases.read(1).release, "trained").bundle
 provenance = replace(bundle.manifest.provenance, timesteps=1000)
-save_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)), Path("bundle"))
+manifest = replace(bundle.manifest, provenance=provenance)
+save_bundle(replace(bundle, manifest=manifest), Path("bundle"))
 """
 """A script for the old version. A real training would take minutes."""
 
@@ -316,7 +317,7 @@ def read_releases(first: Machine) -> dict[str, bytes]:
 @pytest.mark.parametrize(
     "is_controller_first", [True, False], ids=["controller first", "devices first"]
 )
-def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first: bool) -> None:
+def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_first: bool) -> None:
     first, *devices = machines
     configuration = first.run("release", "--describe")
     releases = read_releases(first)

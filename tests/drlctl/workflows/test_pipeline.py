@@ -83,7 +83,8 @@ def test_step_by_step(
     assert {"learned", "greedy"} <= set(trained["scores"])
     summary = run(
         "evaluate", scenario, "--bundle", str(training / "bundle"),
-        "--policy", "greedy", "--policy", "edge-only", "--out", str(tmp_path / "runs"), "--name", "one",
+        "--policy", "greedy", "--policy", "edge-only",
+        "--out", str(tmp_path / "runs"), "--name", "one",
     )  # fmt: skip
     assert set(summary["policies"]) == {"learned", "greedy", "edge-only"}
     assert summary["failures"] == []

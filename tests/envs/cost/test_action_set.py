@@ -40,7 +40,7 @@ def action_set() -> CostModel:
 
 
 def brute_force_regret(
-    model: CostModel, chosen: tuple[Decision, ...], samples: int, seed: int, priced: bool
+    model: CostModel, chosen: tuple[Decision, ...], samples: int, seed: int, *, priced: bool
 ) -> np.ndarray:
     """Relative regret in each sampled state, computed from float64 predictions and the objective's
     terms.

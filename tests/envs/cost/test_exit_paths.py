@@ -40,7 +40,7 @@ def model(scenario: Scenario) -> CostModel:
 
 
 def decision(
-    p: int, q: int, exit: int = 2, codec: str = "identity", early_exit: bool = True
+    p: int, q: int, exit: int = 2, codec: str = "identity", *, early_exit: bool = True
 ) -> Decision:
     return Decision(
         model="digits-cnn",

@@ -120,7 +120,7 @@ def test_the_single_environment_carries_out_and_charges_the_twin(idle: ProfiledS
 
 @pytest.mark.parametrize("event_driven", [False, True])
 def test_simulated_evaluations_carry_out_the_twin_and_report_it(
-    idle: ProfiledScenario, event_driven: bool
+    idle: ProfiledScenario, *, event_driven: bool
 ) -> None:
     policies = {each.variant: [Static(each.variant, each)] for each in (INT8, FP32)}
     fallback = QueuePrice(build_action_set_costs(*idle))

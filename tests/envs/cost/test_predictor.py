@@ -231,7 +231,7 @@ def test_device_only_by_hand() -> None:
 
 
 def test_edge_only_by_hand() -> None:
-    """Edge-only waits for the uplink's queue and for what is left of the edge's backlog on arrival."""
+    """Edge-only waits for the uplink's queue and for the edge's remaining backlog on arrival."""
     observation = make_observation(
         device__backlog_s=5.0,  # not used
         uplink__rate_bytes_per_s=100_000.0,
@@ -414,7 +414,7 @@ def test_every_decision_agrees_with_the_reference() -> None:
 
 
 def test_costs_are_the_rewards_terms() -> None:
-    """The predicted cost is that of an outcome with the predicted latency, plus the expected error."""
+    """The cost is that of an outcome with the predicted latency, plus the expected error."""
     objective = Objective(
         latency_per_s=3.0,
         miss=0.7,
@@ -598,7 +598,7 @@ def test_extreme_links_stay_finite() -> None:
 
 
 @pytest.mark.parametrize("files", [False, True])
-def test_other_machines_are_predicted_like_a_cost_model_of_theirs(files: bool) -> None:
+def test_other_machines_are_predicted_like_a_cost_model_of_theirs(*, files: bool) -> None:
     """A prediction for the usual machines in between leaves nothing behind."""
     model = build_cost_model(
         with_files(make_rich_profile()) if files else make_profile(), make_fixed_scenario()

@@ -159,20 +159,54 @@ def test_state_fields_by_hand() -> None:
         num_other_devices=3,
         uplink__overdue_s=0.015,
         trends=Trends(
-            num_requests=1, gap_s=0.3 / np.e, recent_gap_s=0.3 / np.e**3, uplink_bytes_per_s=1e6 * np.e**3, uplink_spread=0.2,
-            edge_backlog_s=0.06, neighbours_load=0.7,
+            num_requests=1,
+            gap_s=0.3 / np.e,
+            recent_gap_s=0.3 / np.e**3,
+            uplink_bytes_per_s=1e6 * np.e**3,
+            uplink_spread=0.2,
+            edge_backlog_s=0.06,
+            neighbours_load=0.7,
         ),
-    )  # fmt: skip
+    )
     expected = {
-        "device_backlog": 0.1, "edge_backlog": 0.3, "cloud_backlog": 1 / 30, "uplink_queue": 0.15, "wan_queue": 0.2,
-        "uplink_delay": 0.1, "wan_delay": 0.2, "uplink_log_rate": 1.0, "wan_log_rate": 0.0, "uplink_age": 1.5,
-        "edge_age": 0.1, "cloud_age": 0.2 / 3, "edge_reachable": 1.0, "cloud_reachable": 0.0, "device_num_own": 0.5,
-        "edge_num_own": 0.25, "edge_num_waiting": 0.5, "num_in_flight": 0.375, "arrivals": 1.5, "deadline": 0.5,
-        "uplink_overdue": 0.4, "uplink_trend": -1.0, "uplink_spread": 0.2, "log_gap": -0.5, "arrival_trend": 2.0,
-        "mean_edge_backlog": 0.2, "neighbours_load": 0.9, "mean_neighbours_load": 0.7, "radio_idle": 0.0,
-        "latency_price": (1.2 / 8.4) ** 0.5, "error_price": (2 / 8.4) ** 0.5, "byte_price": 0.5, "joule_price": 1, "log_others": np.log(2),
-        "others_on_edge": 0.0, "others_on_wan": 0.0, "others_in_cloud": 0.0,
-    }  # fmt: skip
+        "device_backlog": 0.1,
+        "edge_backlog": 0.3,
+        "cloud_backlog": 1 / 30,
+        "uplink_queue": 0.15,
+        "wan_queue": 0.2,
+        "uplink_delay": 0.1,
+        "wan_delay": 0.2,
+        "uplink_log_rate": 1.0,
+        "wan_log_rate": 0.0,
+        "uplink_age": 1.5,
+        "edge_age": 0.1,
+        "cloud_age": 0.2 / 3,
+        "edge_reachable": 1.0,
+        "cloud_reachable": 0.0,
+        "device_num_own": 0.5,
+        "edge_num_own": 0.25,
+        "edge_num_waiting": 0.5,
+        "num_in_flight": 0.375,
+        "arrivals": 1.5,
+        "deadline": 0.5,
+        "uplink_overdue": 0.4,
+        "uplink_trend": -1.0,
+        "uplink_spread": 0.2,
+        "log_gap": -0.5,
+        "arrival_trend": 2.0,
+        "mean_edge_backlog": 0.2,
+        "neighbours_load": 0.9,
+        "mean_neighbours_load": 0.7,
+        "radio_idle": 0.0,
+        "latency_price": (1.2 / 8.4) ** 0.5,
+        "error_price": (2 / 8.4) ** 0.5,
+        "byte_price": 0.5,
+        "joule_price": 1,
+        "log_others": np.log(2),
+        "others_on_edge": 0.0,
+        "others_on_wan": 0.0,
+        "others_in_cloud": 0.0,
+    }
     requests_in_crowds = 3 * np.e**3 / 0.3 * MODEL.deadline_s / 300
     expected["crowd"] = requests_in_crowds**2 / (1 + requests_in_crowds**2)
     state = ENCODER.encode_one(msgspec.structs.replace(observation, waited_s=0.15)).state[0]
@@ -194,7 +228,7 @@ def test_no_feature_depends_on_the_heuristics_factors_or_on_the_usual_deadline()
 @pytest.mark.parametrize(
     ("edge", "cloud"), [(True, True), (True, False), (False, True), (False, False)]
 )
-def test_mask_follows_reachability(edge: bool, cloud: bool) -> None:
+def test_mask_follows_reachability(*, edge: bool, cloud: bool) -> None:
     """Candidates that need an unreachable tier are masked."""
     mask = ENCODER.encode_one(make_observation(edge__reachable=edge, cloud__reachable=cloud)).mask[
         0

@@ -94,7 +94,7 @@ def test_features_lie_in_their_space() -> None:
 
 
 def test_a_tau_is_chosen_where_one_is_due_and_nowhere_else() -> None:
-    """The mask allows all values of tau when one is due, and otherwise only the job's initial one."""
+    """The mask allows all values of tau when one is due, and else only the job's initial one."""
     settled = msgspec.structs.replace(VIEW, tau_due=False)
     mask = encoder().encode(idle(VIEW, settled)).tau_mask
     assert mask is not None

@@ -52,8 +52,13 @@ def brief() -> Scenario:
     device = msgspec.structs.replace(scenario.topology.device, full_model_s=None)
     topology = msgspec.structs.replace(scenario.topology, device=device)
     return msgspec.structs.replace(
-        scenario, workload=workload, topology=topology, objective=Objective(loss_drop=5.0), fit=FIT, job=JobConfig(taus=BESIDE.taus)
-    )  # fmt: skip
+        scenario,
+        workload=workload,
+        topology=topology,
+        objective=Objective(loss_drop=5.0),
+        fit=FIT,
+        job=JobConfig(taus=BESIDE.taus),
+    )
 
 
 def known() -> Profile:

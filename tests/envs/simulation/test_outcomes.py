@@ -86,7 +86,7 @@ def test_outcomes_come_in_the_order_they_end(
 
 @pytest.mark.slow
 def test_a_full_device_refuses_by_itself() -> None:
-    """With too many requests in flight, a new one fails at once, without observation or decision."""
+    """With too many requests in flight, a new one fails at once, unobserved and undecided."""
     system = EventSystem(priced(max_in_flight=2), make_profile())
     step, observed, refused = system.reset(SEED), set(), []
     decision = system.cost_model.decisions[-1]
@@ -116,9 +116,13 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
         observation = step.observation
         assert observation is not None
         again = to_observation(
-            RawState.from_observation(observation), 0, request_id=observation.request_id, model=observation.model,
-            at_s=observation.at_s, device_num_waiting=observation.nodes[0].num_waiting,
-        )  # fmt: skip
+            RawState.from_observation(observation),
+            0,
+            request_id=observation.request_id,
+            model=observation.model,
+            at_s=observation.at_s,
+            device_num_waiting=observation.nodes[0].num_waiting,
+        )
         assert again == msgspec.structs.replace(observation, route="", response_bytes=1)
 
 

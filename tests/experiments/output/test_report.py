@@ -91,7 +91,7 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
         Grid(
             name="table",
             header=(HOSTILE, HOSTILE),
-            rows=((HOSTILE, Cell(HOSTILE, HOSTILE, True, HOSTILE)),),
+            rows=((HOSTILE, Cell(HOSTILE, HOSTILE, best=True, colour=HOSTILE)),),
         ),
         Sheet("table", [{HOSTILE: HOSTILE}]),
         Plot(name="plot", title=HOSTILE, caption=HOSTILE, draw=lambda: None),

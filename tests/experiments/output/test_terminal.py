@@ -64,7 +64,7 @@ def test_columns_that_do_not_fit_are_named(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize(("no_colour", "coloured"), [(None, True), ("1", False)])
 def test_colour_is_for_terminals(
-    no_colour: str | None, coloured: bool, monkeypatch: pytest.MonkeyPatch
+    no_colour: str | None, *, coloured: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unless NO_COLOR is set."""
     monkeypatch.setenv("TERM", "xterm-256color")

@@ -233,6 +233,6 @@ RANKS = (
 def test_rank_agreement_by_hand(
     left: list[float], right: list[float], rho: float | None, tau: float | None
 ) -> None:
-    """Spearman's and Kendall's coefficients have hand-computed values, and none for equal values."""
+    """Spearman's and Kendall's coefficients match hand calculations; equal values have none."""
     found = correlate_ranks(left, right)
     assert found == (None if rho is None else pytest.approx((rho, tau)))

@@ -322,7 +322,7 @@ def test_a_disturbed_episode_is_kept_when_the_second_attempt_ends_early(
 @pytest.mark.slow
 @linux
 @pytest.mark.parametrize("wanted", [False, True])
-def test_processors_are_kept_awake_while_live_episodes_are_played(wanted: bool) -> None:
+def test_processors_are_kept_awake_while_live_episodes_are_played(*, wanted: bool) -> None:
     """If the scenario says so, processors are kept busy during live episodes, and records have a
     mark for it.
     """
@@ -425,7 +425,7 @@ def test_records_say_what_was_reused() -> None:
 
 
 def test_the_cost_models_own_forecast() -> None:
-    """The forecast is the cost model's latency for an idle system, and None for unknown decisions."""
+    """The forecast is the cost model's idle latency, and None for unknown decisions."""
     scenario = make_scenario()
     cost_model = build_cost_model(make_profile(scenario), scenario)
     decision, observation = cost_model.decisions[-1], make_observation()

@@ -16,7 +16,9 @@ from tests.support.core.file_source import DATA, FILE, Source
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_another_process_goes_on_where_a_download_broke(tmp_path: Path, is_damaged: bool) -> None:
+def test_another_process_goes_on_where_a_download_broke(
+    tmp_path: Path, *, is_damaged: bool
+) -> None:
     with pytest.raises(PeerLost):
         fetch_file(Source(num_chunks=9), FILE, ArtifactStore(tmp_path, len(DATA)))
     store, source = ArtifactStore(tmp_path, len(DATA)), Source()

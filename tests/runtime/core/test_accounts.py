@@ -39,7 +39,7 @@ def test_no_period_exceeds_the_budget_wherever_it_begins(bursts: list[tuple[floa
 
 
 def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None:
-    """A byte is worth 0 to 1e-5 misses, and the steady pace pays for the best 45 % of the requests."""
+    """A byte is worth 0 to 1e-5 misses, and the steady pace pays for the best 45 % of requests."""
     balance, prices = open_accounts(traffic_bytes=5000), []
     for worth in np.random.default_rng(0).uniform(0, 1e-5, 8000):
         accounts.advance(balance, 0.1)
@@ -75,7 +75,7 @@ def test_a_goal_is_at_risk_then_violated_and_met_again() -> None:
 
 def test_each_episode_begins_without_a_price() -> None:
     balance = open_accounts(in_time=0.99)
-    accounts.count_request(balance, True)
+    accounts.count_request(balance, is_missed=True)
     assert (
         accounts.compute_prices(
             accounts.set_goals(balance, DeviceGoals(in_time=0.9, period_s=1000))
@@ -92,10 +92,10 @@ def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(
     joules: float, num_misses: int
 ) -> None:
     balance = open_accounts(in_time=0.99, energy_joules=joules)
-    accounts.charge_energy(balance, joules, True)
+    accounts.charge_energy(balance, joules, is_computed=True)
     for _ in range(num_misses):
-        accounts.charge_energy(balance, 0.0, False)
-        accounts.count_request(balance, True)
+        accounts.charge_energy(balance, 0.0, is_computed=False)
+        accounts.count_request(balance, is_missed=True)
     per_miss, _, per_joule = accounts.compute_prices(balance)
     assert per_joule * joules == pytest.approx(0.99 * (1 + per_miss))
 
@@ -177,5 +177,5 @@ def test_the_worst_device_has_the_lowest_attainment_or_the_highest_use() -> None
 
 def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:
     balance = open_accounts(energy_joules=1e-7)
-    accounts.charge_energy(balance, 1e-7, True)
+    accounts.charge_energy(balance, 1e-7, is_computed=True)
     assert msgspec.convert(accounts.compute_prices(balance)[2], Price) > 0

@@ -20,13 +20,13 @@ from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, SlowdownEstim
 def test_a_request_may_wait_for_most_of_its_slack(
     wait_s: float, needed_s: float, left_s: float, reason: str | None
 ) -> None:
-    """A request is refused if it would wait for nearly all its slack, or cannot be in time at all."""
+    """A request is refused if it would wait for nearly all its slack, or cannot be on time."""
     refusal = refuse_if_late(wait_s, needed_s, left_s)
     assert (refusal.reason if refusal is not None else None) == reason
 
 
 def test_a_slow_host_is_noticed_and_a_stall_is_not() -> None:
-    """The slowdown follows lasting changes, and a single very long computation hardly changes it."""
+    """The slowdown follows lasting changes, and one very long computation hardly moves it."""
     slowdown = SlowdownEstimate()
     for number in range(30):
         slowdown.add(0.03, 0.01, 0.03 * number)

@@ -46,7 +46,7 @@ def messages_to(out: list[Instruction], peer: bytes) -> list[object]:
     )
 
 
-def start(peer: bytes, at_s: float, seed: int = 1, decides: bool = False) -> Received:
+def start(peer: bytes, at_s: float, seed: int = 1, *, decides: bool = False) -> Received:
     return received(StartEpisode(seed=seed, starts_in_s=0.5, decides=decides), at_s=at_s, peer=peer)
 
 
@@ -116,7 +116,7 @@ def run_steps(steps: list[tuple[object, ...]], starts: set[int]) -> list[list[ob
 def test_another_clients_episodes_change_nothing(
     steps: list[tuple[object, ...]], starts: set[int]
 ) -> None:
-    """Device A gets the same messages at the same times, whether or not device B starts episodes."""
+    """Device A gets the same messages at the same times, whether or not B starts episodes."""
     assert run_steps(steps, starts) == run_steps(steps, set())
 
 

@@ -218,7 +218,7 @@ def test_tenants_are_refused_and_reported_by_name() -> None:
 
 
 def test_admission_includes_upstream_time() -> None:
-    """Admission control includes the computing time of upstream nodes, as soon as they report it."""
+    """Admission control includes the compute time of upstream nodes, as soon as they report it."""
     edge = make_edge(batching=BatchingConfig())
     assert failures(edge.handle(work(1, given=decision((0, 1)), budget_s=0.025))) == []
     edge.handle(

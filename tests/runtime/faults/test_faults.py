@@ -131,7 +131,10 @@ def test_a_seed_repeats_its_faults() -> None:
 
 @pytest.mark.slow
 def test_the_faults_are_felt() -> None:
-    """Without faults every request with enough time succeeds; with them, some fail for each reason."""
+    """Without faults every request with enough time succeeds.
+
+    With faults, some fail for each reason.
+    """
     statuses: Counter[str] = Counter()
     for seed in range(8):
         statuses.update(

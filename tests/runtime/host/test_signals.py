@@ -18,7 +18,11 @@ from signal import SIGINT, SIGTERM, raise_signal
 from drlctl.runtime.host import signals
 from drlctl.runtime.transport.sockets import Context
 
-with contextlib.suppress(KeyboardInterrupt), signals.raise_on_signal(), Context(sys.argv[1]) as context:
+with (
+    contextlib.suppress(KeyboardInterrupt),
+    signals.raise_on_signal(),
+    Context(sys.argv[1]) as context,
+):
     router = context.open_router()
     try:
         {first}

@@ -1,4 +1,7 @@
-"""An engine with a backend whose faults the tests choose. tests/test_backends.py has real Triton."""
+"""An engine with a backend whose faults the tests choose.
+
+tests/test_backends.py has real Triton.
+"""
 
 from __future__ import annotations
 

@@ -242,7 +242,7 @@ def test_softmax_known_value() -> None:
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
 @pytest.mark.parametrize(("start", "stop", "exit"), [(0, 3, None), (3, 7, 2), (0, 7, 2), (5, 5, 1)])
 def test_rows_of_a_batch_are_what_they_are_alone(
-    engine: Engine, digits_model: Path, variant: str, start: int, stop: int, exit: int | None
+    *, engine: Engine, digits_model: Path, variant: str, start: int, stop: int, exit: int | None
 ) -> None:
     """Each row of a batch has the same result as the request alone."""
     images = [[image] for image in load_examples(digits_model, "test").images[:5]]

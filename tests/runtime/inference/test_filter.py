@@ -108,7 +108,7 @@ def test_another_frame_size_starts_anew() -> None:
 def test_skipped_frames_are_like_a_young_processed_one(
     steps: list[tuple[int, float]], threshold: float, max_age_s: float
 ) -> None:
-    """A skipped frame differs by less than the threshold from a processed one that is not too old."""
+    """A skipped frame differs by less than the threshold from a recent processed one."""
     filter_: StreamFilter[tuple[int, float]] = StreamFilter(
         FilterConfig(threshold=threshold, max_age_s=max_age_s)
     )

@@ -61,7 +61,7 @@ def test_other_providers_need_another_profile(tmp_path: Path) -> None:
 
 
 def test_absent_providers_give_way(digits_model: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Providers that this installation does not have are reported once, and the next one computes."""
+    """Providers that this installation lacks are reported once, and the next one computes."""
     engine = Engine(digits_model, providers=ABSENT)
     with caplog.at_level(logging.WARNING):
         engine.load("fp32", 0, 3, None)

@@ -81,7 +81,7 @@ def test_answers_of_other_sizes_are_compared() -> None:
 
 
 @pytest.mark.parametrize("channels_last", [False, True])
-def test_maps_are_compared_by_class(channels_last: bool) -> None:
+def test_maps_are_compared_by_class(*, channels_last: bool) -> None:
     """The summary of a large map is small, and has the most likely class of evenly spread
     positions.
     """

@@ -59,7 +59,7 @@ FAULTS = {
 @pytest.mark.parametrize("is_exact", [True, False])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_provider_that_computes_wrongly_is_not_used(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str, is_exact: bool
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, fault: str, *, is_exact: bool
 ) -> None:
     """Neither if the user names it, nor if it is the fastest.
 

@@ -101,7 +101,7 @@ def test_transparent_parts_are_white(tmp_path: Path, mode: str) -> None:
 @pytest.mark.parametrize(
     ("mode", "grey"), [("1", True), ("L", True), ("LA", True), ("RGB", False), ("RGBA", False)]
 )
-def test_grey_images_are_known_by_their_headers(tmp_path: Path, mode: str, grey: bool) -> None:
+def test_grey_images_are_known_by_their_headers(tmp_path: Path, mode: str, *, grey: bool) -> None:
     """Images count as grey only if none of them has colours."""
     for name, each in (("x", mode), ("y", "L")):
         Image.new(each, (4, 4)).save(tmp_path / f"{name}.png")

@@ -82,7 +82,7 @@ def test_every_segment_exists(engine: Engine) -> None:
 
 
 def test_cut_sizes(engine: Engine) -> None:
-    """Both variants have the same raw input, and int8 activations have a quarter of fp32's bytes."""
+    """Both variants have the same raw input, and int8 activations have 1/4 of fp32's bytes."""
     fp32, int8 = (engine.manifest.variants[name] for name in VARIANTS)
     assert fp32.count_cut_bytes(0) == int8.count_cut_bytes(0) == 4096
     assert [4 * int8.count_cut_bytes(cut) for cut in range(1, 8)] == [

@@ -130,9 +130,15 @@ def test_a_built_model_keeps_its_exits_and_variants(images: Path, tmp_path: Path
     """
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
     options = ModelOptions(
-        name="built", data=str(images), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN,
-        variants=("fp32", "robust"), num_exits=1, epochs=30,
-    )  # fmt: skip
+        name="built",
+        data=str(images),
+        weights=str(tmp_path / "old.safetensors"),
+        shape=SHAPE,
+        settings=PLAIN,
+        variants=("fp32", "robust"),
+        num_exits=1,
+        epochs=30,
+    )
     spec = make_spec(FACTORY, options)
     register(replace(spec, fit=replace(spec.fit, new_layers_factor=200.0)))
     network = reading([[9, 0, 0], [0, 0, 0], [0, 0, 9], [0, 9, 0.0]], tmp_path / "new.safetensors")

@@ -92,7 +92,7 @@ def test_an_episode_empties_only_the_link_of_its_own_device() -> None:
     [(1e4, 10_000, True), (1e6, 10_000, False), (1.0, 10_000, False)],
 )
 def test_a_slow_payload_shows_that_it_moves_unless_there_is_an_outage(
-    bytes_per_s: float, num_bytes: int, is_moving: bool
+    bytes_per_s: float, num_bytes: int, *, is_moving: bool
 ) -> None:
     links = edge_links(bytes_per_s)
     links.schedule_arrival_s(send("up", num_bytes=num_bytes), 1.0)

@@ -23,14 +23,18 @@ pytestmark = pytest.mark.timed
 
 COUNTER = """(int64[1,N] x) => (float[1,2] y) {
     steps = ReduceMax<keepdims=0>(x)
-    y = Loop(steps, yes, start) <body = step (int64 i, bool go, float[1,2] a) => (bool on, float[1,2] b) { on = Identity(go)  b = Cos(a) }>
+    y = Loop(steps, yes, start) <
+        body = step (int64 i, bool go, float[1,2] a) => (bool on, float[1,2] b) {
+            on = Identity(go)  b = Cos(a)
+        }
+    >
 }"""
 """Loops as often as its largest input says, so that admission control cannot foresee its time."""
 
 
 def test_an_endless_computation_frees_the_only_worker_at_its_deadline(tmp_path: Path) -> None:
     """The endless input is also large, which gives it other run options."""
-    file = write(tmp_path, COUNTER, yes=np.bool_(True), start=np.zeros((1, 2), np.float32))
+    file = write(tmp_path, COUNTER, yes=np.True_, start=np.zeros((1, 2), np.float32))
     examples = arrays(tmp_path, x=np.arange(8).reshape(4, 2))
     directory = build_spec(
         add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path

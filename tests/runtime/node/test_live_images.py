@@ -96,7 +96,7 @@ def test_equal_files_hit_the_cache(session: Session, digits_model: Path) -> None
 def test_a_damaged_file_ends_its_own_request_only(
     session: Session, digits_model: Path, cuts: tuple[int, int]
 ) -> None:
-    """A file that is no image is bad input wherever it is decoded, and later requests are answered."""
+    """A file that is no image is bad input wherever it is decoded, and later requests succeed."""
     manifest, image = load_manifest(digits_model), load_examples(digits_model, "test").images[0]
     decision = Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)
     whole = file_of(image, "PNG")

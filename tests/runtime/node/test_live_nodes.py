@@ -93,6 +93,7 @@ def test_reuse_is_off_by_default(session: Session, images: np.ndarray) -> None:
     ],
 )
 def test_bad_input_is_one_clear_error_and_the_node_goes_on(
+    *,
     session: Session,
     images: np.ndarray,
     model: str,
@@ -151,6 +152,7 @@ GOOD_HEADER = bytes(to_frames(Submit(request_id=1, model="digits-cnn", deadline_
 )
 @pytest.mark.parametrize("tier", ["device", "edge", "cloud"])
 def test_bytes_that_are_no_message_do_no_harm(
+    *,
     nodes: RunningNodes,
     context: Context,
     session: Session,

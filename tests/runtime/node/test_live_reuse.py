@@ -150,6 +150,7 @@ def test_the_same_image_twice_is_a_hit_on_the_device(
 @pytest.mark.parametrize("cuts", [(3, 7), (2, 5), (0, 7)])
 @pytest.mark.parametrize("codec", ["identity", "int8+zstd"])
 def test_the_same_image_from_another_device_is_a_hit_at_the_edge(
+    *,
     session: Session,
     edge: Session,
     image: np.ndarray,
@@ -251,7 +252,7 @@ def test_a_stream_skips_unchanged_frames(session: Session, images: list[np.ndarr
 def test_an_episode_clears_what_its_client_left_on_every_node(
     session: Session, edge: Session, images: list[np.ndarray]
 ) -> None:
-    """A new episode clears its client's cached responses and streams on all nodes, and no others."""
+    """A new episode clears its client's cached responses and streams on all nodes, no others."""
     one, two, three, frame = (images[next(_images_used)] for _ in range(4))
     work(edge, 1, decision((0, 7)), 0, two)
     response_of(session, one, decision((7, 7)))

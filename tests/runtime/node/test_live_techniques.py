@@ -82,6 +82,7 @@ def decision(
     variant: str = "fp32",
     exit: int = 2,
     codec: str = "identity",
+    *,
     early_exit: bool = False,
 ) -> Decision:
     return Decision(
@@ -126,6 +127,7 @@ def by_hand(engine: Engine, given: Decision, image: np.ndarray) -> np.ndarray:
     ("variant", "cuts"), [("fp32", (2, 5)), ("fp32", (3, 3)), ("int8", (2, 5)), ("fp32", (0, 4))]
 )
 def test_a_codec_on_the_links_is_the_codec_by_hand(
+    *,
     session: Session,
     engine: Engine,
     images: np.ndarray,
@@ -133,7 +135,7 @@ def test_a_codec_on_the_links_is_the_codec_by_hand(
     variant: str,
     cuts: tuple[int, int],
 ) -> None:
-    """With a codec, live nodes give the same class and probability as a computation in one process."""
+    """With a codec, live nodes give the same class and probability as a single process."""
     given = decision(cuts, variant, codec=codec)
     logits = by_hand(engine, given, images[0])[0]
     outcome = response_of(session, images[0], given)
@@ -184,6 +186,7 @@ def test_an_unknown_codec_is_one_clear_error(session: Session, images: np.ndarra
     [((7, 7), 2), ((0, 7), 2), ((0, 0), 2), ((3, 3), 2), ((2, 5), 2), ((4, 6), 2), ((1, 4), 1)],
 )
 def test_requests_leave_at_the_first_confident_exit(
+    *,
     session: Session,
     engine: Engine,
     images: np.ndarray,

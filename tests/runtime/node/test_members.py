@@ -40,7 +40,7 @@ def send(
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("limit", [{"max_waiting": 6}, {"max_input_bytes": 24}], ids=str)
 def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(
-    limit: dict[str, float], is_late: bool
+    limit: dict[str, float], *, is_late: bool
 ) -> None:
     edge = make_edge(**limit)
     for request_id in range(10):

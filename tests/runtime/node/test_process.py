@@ -164,7 +164,7 @@ def test_an_unreadable_trace_is_refused_at_the_start(
 
 
 def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Path) -> None:
-    """An invalid controller address in the configuration raises an error when the node is created."""
+    """An invalid configured controller address raises an error when the node is created."""
     with pytest.raises(InvalidConfig, match="garbage"):
         NodeLoop(config(digits_model, controller="garbage"))
     assert not [

@@ -119,7 +119,7 @@ def test_what_does_not_fit_goes_to_the_server() -> None:
     [("fp32", False, "ok"), ("fp32", True, "peer_lost"), ("fp32 int8 small", False, "peer_lost")],
 )
 def test_an_outage_gives_a_smaller_variant_or_an_error_at_once(
-    absent: str, exact: bool, status: str
+    absent: str, *, exact: bool, status: str
 ) -> None:
     site = make_site(absent)
     site.device.node.peers.up.mark_lost("a test")
@@ -134,7 +134,7 @@ def test_an_outage_gives_a_smaller_variant_or_an_error_at_once(
 
 
 @pytest.mark.parametrize(("absent", "is_refused"), [("fp32", False), ("fp32 int8 small", True)])
-def test_a_privacy_limit_is_never_relaxed(absent: str, is_refused: bool) -> None:
+def test_a_privacy_limit_is_never_relaxed(absent: str, *, is_refused: bool) -> None:
     site = make_site(absent, max_similarity=0.5)
     site.request(grace_s=30.0)
     (outcome,) = site.finish()
@@ -152,7 +152,8 @@ def test_compact_resolutions_share_the_sessions_of_their_stages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     graph = """(float[1,3,64,64] x) => (float[1,32] y) {
-        a = Conv(x, first)  b = Relu(a)  c = Conv(b, second)  d = Relu(c)  e = Conv(d, third)  f = GlobalAveragePool(e)  y = Flatten(f)
+        a = Conv(x, first)  b = Relu(a)  c = Conv(b, second)  d = Relu(c)
+        e = Conv(d, third)  f = GlobalAveragePool(e)  y = Flatten(f)
     }"""
     rng = np.random.default_rng(0)
     weights = {

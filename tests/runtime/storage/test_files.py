@@ -40,9 +40,9 @@ def test_a_new_folder_appears_whole(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("can_exchange", [True, False])
 def test_an_old_folder_is_replaced_by_exactly_the_new_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_exchange: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, can_exchange: bool
 ) -> None:
-    """Replacing a folder leaves only the new files, with and without support for atomic exchange."""
+    """Replacing a folder leaves only the new files, with and without atomic exchange."""
     if not can_exchange:
         # The kernel returns EINVAL for an unknown flag.
         monkeypatch.setattr(files, "_RENAME_EXCHANGE", 1 << 20)

@@ -46,7 +46,7 @@ def test_every_network_is_listed() -> None:
 
 @pytest.fixture
 def access(tmp_path: Path) -> TrainingAccess:
-    """A state folder with outgoing and circular links, an allowed data set and an allowed network."""
+    """A state folder with outgoing and circular links, and an allowed data set and network."""
     state, outside = tmp_path / "state", tmp_path / "outside"
     for folder in (state / "earlier", outside):
         folder.mkdir(parents=True)

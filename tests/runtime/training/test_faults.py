@@ -129,7 +129,7 @@ def test_a_job_finishes_without_a_killed_client(kind: str) -> None:
 
 
 @pytest.mark.parametrize("heartbeats", [False, True])
-def test_a_job_fails_with_a_reason_if_no_client_replies(kind: str, heartbeats: bool) -> None:
+def test_a_job_fails_with_a_reason_if_no_client_replies(kind: str, *, heartbeats: bool) -> None:
     with wires(small_job(kind, step_deadline_s=1.0, round_deadline_s=10.0)) as nodes:
         run_to_first_call(nodes)
         nodes.fate = lambda source, _, message: int(

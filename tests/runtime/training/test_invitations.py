@@ -79,7 +79,7 @@ def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("job", "stays"), [(JOB, False), (FitJob(name="j"), True)])
 def test_a_node_leaves_a_job_on_own_data_when_its_trainer_has_gone(
-    tmp_path: Path, job: FitJob, stays: bool
+    tmp_path: Path, job: FitJob, *, stays: bool
 ) -> None:
     node = participant(tmp_path)
     hand(node, FitStart(request_id=1, job=job, role="client"), source="down")

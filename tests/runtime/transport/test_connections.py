@@ -19,7 +19,7 @@ from tests.support.live.waiting import wait_until
 
 @contextlib.contextmanager
 def forwarded(
-    context: Context, bytes_per_s: float = 0.0, has_heartbeats: bool = False
+    context: Context, bytes_per_s: float = 0.0, *, has_heartbeats: bool = False
 ) -> Iterator[tuple[Router, Forwarder, Dealer]]:
     """A router, and a dealer that is connected to it through a proxy."""
     with contextlib.ExitStack() as stack:

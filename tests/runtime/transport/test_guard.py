@@ -308,7 +308,7 @@ def test_a_descriptor_that_another_listener_has_taken_over_stays_open(
 
 
 def test_a_small_part_keeps_no_large_buffer(context: Context) -> None:
-    """If the parts stayed in libzmq's buffer, their distance in memory would be that on the wire."""
+    """Parts that stayed in libzmq's buffer would be as far apart in memory as on the wire."""
     with contextlib.closing(context.open_router()) as router, stranger(router.address) as peer:
         peer.sendall(b"\x01\x64" + bytes(100) + b"\x00\x64" + bytes(100))
         assert Poller([router]).wait(20.0)

@@ -50,9 +50,18 @@ def test_a_port_in_use_is_refused_with_the_option_for_another() -> None:
 
 @pytest.mark.parametrize(
     "address",
-    ["tcp://*:*", "tcp://0.0.0.0:7000", "tcp://[::]:7000", "tcp://192.168.0.7:7000", "tcp://eth0:*", "tcp://edge.example:7000",
-     "tcp://127.0.0.1.example:7000", "ws://*:80", "tcp://7000"],
-)  # fmt: skip
+    [
+        "tcp://*:*",
+        "tcp://0.0.0.0:7000",
+        "tcp://[::]:7000",
+        "tcp://192.168.0.7:7000",
+        "tcp://eth0:*",
+        "tcp://edge.example:7000",
+        "tcp://127.0.0.1.example:7000",
+        "ws://*:80",
+        "tcp://7000",
+    ],
+)
 def test_any_other_address_needs_it(address: str) -> None:
     """Other addresses need keys, also in a node's configuration."""
     with pytest.raises(InvalidConfig, match="need keys"):

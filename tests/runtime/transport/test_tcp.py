@@ -98,7 +98,7 @@ def test_the_counts_are_those_of_the_kernel() -> None:
     ],
 )
 def test_a_name_uses_ipv6_only_if_ipv4_does_not_lead_there(
-    monkeypatch: pytest.MonkeyPatch, routes: set[object], expected: bool
+    monkeypatch: pytest.MonkeyPatch, routes: set[object], *, expected: bool
 ) -> None:
     monkeypatch.setattr(
         ip_version,

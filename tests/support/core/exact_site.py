@@ -126,7 +126,7 @@ class ExactSite(Network):
         self.clock.run(self.clock.now_s + duration_s)
 
     def finish(self) -> list[Outcome]:
-        """Wait until the device has no requests, and return the outcomes in the order of their ids."""
+        """Wait until the device has no requests, and return the outcomes by request id."""
         while self.device.requests:
             self.clock.step()
         return [

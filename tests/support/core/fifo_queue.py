@@ -25,7 +25,7 @@ class FifoQueue:
         return True
 
     def start_next(self, at_s: float) -> tuple[Run | None, list[Run]]:
-        """The next job that has not expired, if the worker is idle, and the expired ones before it."""
+        """The next unexpired job, if the worker is idle, and the expired ones before it."""
         expired: list[Run] = []
         while self._running is None and self._waiting:
             job, expected_s, expires_at_s = self._waiting.popleft()

@@ -264,6 +264,7 @@ def work(
     at_s: float,
     cuts: tuple[int, int],
     stage: int,
+    *,
     budget_s: float = 1.0,
     peer: bytes = b"client",
 ) -> Received:

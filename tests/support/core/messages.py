@@ -101,8 +101,16 @@ DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
 NODE = NodeView(backlog_s=0.1, num_waiting=1, num_own=2, age_s=0.05)
 LINK = LinkView(rate_bytes_per_s=1e6, delay_s=0.01, outstanding_bytes=10.0, age_s=0.2)
 VIEW = JobView(
-    num_rounds=3, tau=5, num_steps=4, since_s=0.6, last_round_s=0.9, loss=1.0, loss_drop=0.25, outstanding_bytes=7.0, tau_due=True
-)  # fmt: skip
+    num_rounds=3,
+    tau=5,
+    num_steps=4,
+    since_s=0.6,
+    last_round_s=0.9,
+    loss=1.0,
+    loss_drop=0.25,
+    outstanding_bytes=7.0,
+    tau_due=True,
+)
 IMAGE = np.arange(16, dtype=np.uint8).reshape(1, 1, 4, 4)
 FLOATS = np.linspace(-1, 1, 6, dtype=np.float32).reshape(2, 3)
 JOB = FitJob(

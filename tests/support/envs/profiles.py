@@ -307,6 +307,7 @@ def _variant(
     head_s: float,
     cut_bytes: tuple[int, ...],
     accuracy: tuple[float, ...],
+    *,
     seed: int,
     leakage: tuple[float, ...] = LEAKAGE,
 ) -> VariantProfile:

@@ -16,9 +16,16 @@ from tests.support.envs.event_driven import with_free_results
 
 MODEL = ConvergenceModel(initial_loss=2.1, least_loss=0.1, excess=0.1)
 JOB = TrainingJob(
-    step_s=0.011, up_bytes=40_000, down_bytes=40_000, aggregation_s=0.05, num_clients=8, learning_rate=0.1, tau=5, taus=(5,),
+    step_s=0.011,
+    up_bytes=40_000,
+    down_bytes=40_000,
+    aggregation_s=0.05,
+    num_clients=8,
+    learning_rate=0.1,
+    tau=5,
+    taus=(5,),
     convergence=MODEL,
-)  # fmt: skip
+)
 SHORT = msgspec.structs.replace(
     JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,)
 )

@@ -64,7 +64,7 @@ class Forwarder:
 
 
 def delivered(dealer: Dealer, router: Router, frames: list[bytes]) -> tuple[bytes, list[bytes]]:
-    """Send a message as soon as there is a connection, and return (peer, frames) on the other side."""
+    """Send a message once there is a connection, and return the router's (peer, frames)."""
     wait_until(lambda: dealer.send(frames), "a connection")
     assert Poller([router]).wait(30.0)
     received = router.recv()

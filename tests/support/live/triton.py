@@ -117,19 +117,19 @@ def write_model(folder: Path, file: Path, max_batch_size: int, classes: Sequence
     has_batches = max_batch_size > 0 and all(
         read_shape(tensor)[:1] == [-1] for tensor in [*inputs, *model.graph.output]
     )
-    outputs = [describe_tensor(tensor, has_batches) for tensor in model.graph.output]
+    outputs = [describe_tensor(tensor, has_batches=has_batches) for tensor in model.graph.output]
     outputs[0] += ' label_filename: "classes.txt"'
     lines = [
         'backend: "python"',
         f"max_batch_size: {max_batch_size if has_batches else 0}",
         "instance_group { kind: KIND_CPU }",
-        *(f"input {{ {describe_tensor(tensor, has_batches)} }}" for tensor in inputs),
+        *(f"input {{ {describe_tensor(tensor, has_batches=has_batches)} }}" for tensor in inputs),
         *(f"output {{ {output} }}" for output in outputs),
     ]
     (folder / "config.pbtxt").write_text("\n".join(lines))
 
 
-def describe_tensor(tensor: onnx.ValueInfoProto, has_batches: bool) -> str:
+def describe_tensor(tensor: onnx.ValueInfoProto, *, has_batches: bool) -> str:
     kind = onnx.TensorProto.DataType.Name(tensor.type.tensor_type.elem_type)
     shape = read_shape(tensor)[1:] if has_batches else read_shape(tensor)
     dims = f"dims: {shape}" if shape else "dims: [1] reshape { shape: [] }"

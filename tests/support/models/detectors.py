@@ -14,9 +14,13 @@ def write_detector(folder: Path) -> None:
     input of 64 x 64.
     """
     body = """a = Conv(x, redness)  b = Relu(a)  mask = Conv(b, one)
-        columns = ReduceMax<axes=[2], keepdims=0>(mask)  rows = ReduceMax<axes=[3], keepdims=0>(mask)  sides = Concat<axis=1>(columns, rows)
-        sizes = MatMul(sides, ones)  sums = MatMul(sides, places)  lengths = Max(sizes, tiny)  centres = Div(sums, lengths)
-        found = ReduceMax<axes=[1, 2]>(sides)  other = Sub(found, found)  y = Concat<axis=1>(centres, sizes, other, found)"""
+        columns = ReduceMax<axes=[2], keepdims=0>(mask)
+        rows = ReduceMax<axes=[3], keepdims=0>(mask)
+        sides = Concat<axis=1>(columns, rows)
+        sizes = MatMul(sides, ones)  sums = MatMul(sides, places)
+        lengths = Max(sizes, tiny)  centres = Div(sums, lengths)
+        found = ReduceMax<axes=[1, 2]>(sides)  other = Sub(found, found)
+        y = Concat<axis=1>(centres, sizes, other, found)"""
     weights = {
         "redness": np.float32([1, -1, 0]).reshape(1, 3, 1, 1),
         "one": np.ones((1, 1, 1, 1), np.float32),

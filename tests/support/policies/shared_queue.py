@@ -4,7 +4,9 @@ Requests arrive at random intervals of 0.5, 1 or 1.5 time units. Each runs on th
 model (1.5 units of work), on the edge with an early exit (0.5 units, more errors), or on the device
 (slow, no queue). On the edge it waits for the backlog w:
 
-    deep  PER_UNIT * (w + 1.5)            early  PER_UNIT * (w + 0.5) + ERROR            device  DEVICE
+    deep    PER_UNIT * (w + 1.5)
+    early   PER_UNIT * (w + 0.5) + ERROR
+    device  DEVICE
 
 For the request itself, deep is always cheaper than early, but its work delays all later requests.
 Greedy fills the queue until the device costs no more. The optimum, found by value iteration over

@@ -15,7 +15,7 @@ from tests.support.envs.simulated_job import BESIDE
 
 
 def short_scenario(num_requests: int) -> Scenario:
-    """The shipped scenario with few requests and constant link rates, which are quick to simulate."""
+    """The shipped scenario with few requests and constant link rates, for quick simulation."""
     scenario = make_scenario()
     uplink = msgspec.structs.replace(scenario.topology.uplink, rate=ConstantRate(bytes_per_s=3e5))
     return msgspec.structs.replace(

@@ -57,6 +57,7 @@ class Site:
         tier: Tier,
         source: str = "",
         place: Place | None = None,
+        *,
         is_exact: bool = False,
     ) -> Membership:
         """Join if needed, and ask as a running node does."""

@@ -12,9 +12,17 @@ from drlctl.runtime.training.profile.recording import Recording
 from tests.support.training.updates import record_of
 
 MODEL = ConvergenceModel(
-    initial_loss=2.3, least_loss=0.1, knee_steps=25.0, sharpness=2.0, decay=0.5, half_tau=30.0, excess=0.1, excess_steps=8.0,
-    drift_odds=PowerLaw(scale=2.0, of_tau=0.3, of_loss=-0.5), surface=(PowerLaw(scale=3.0, of_loss=1.0), PowerLaw(), PowerLaw(of_tau=0.2)),
-)  # fmt: skip
+    initial_loss=2.3,
+    least_loss=0.1,
+    knee_steps=25.0,
+    sharpness=2.0,
+    decay=0.5,
+    half_tau=30.0,
+    excess=0.1,
+    excess_steps=8.0,
+    drift_odds=PowerLaw(scale=2.0, of_tau=0.3, of_loss=-0.5),
+    surface=(PowerLaw(scale=3.0, of_loss=1.0), PowerLaw(), PowerLaw(of_tau=0.2)),
+)
 
 
 def modelled_run(taus: Sequence[int]) -> Recording:

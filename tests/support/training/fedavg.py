@@ -11,7 +11,7 @@ from tests.support.training.cluster import (
 
 
 def fedavg_by_hand(num_rounds: int, tau: int, clients: int, rate: float = 0.5) -> list[np.ndarray]:
-    """Weights after each round: the mean of the clients' local results, weighted by their examples."""
+    """Weights after each round: the mean of the clients' results, weighted by their examples."""
     weights, share = (
         np.zeros(3),
         np.array([examples(client) for client in range(clients)], dtype=np.float64),

@@ -98,9 +98,18 @@ def record_run(
         up_bytes = num_clients * weights.nbytes
         rounds.append(
             RoundRecord(
-                round=number + 1, tau=tau, at_s=0.0, clients=tuple(update.header.client for update in updates), loss=float(np.mean(losses)),
-                test_loss=loss, accuracy=accuracy, compute_s=compute_s, transfer_s=0.0, waiting_s=0.0,
-                up_bytes=(up_bytes, 0), down_bytes=(up_bytes, 0),
+                round=number + 1,
+                tau=tau,
+                at_s=0.0,
+                clients=tuple(update.header.client for update in updates),
+                loss=float(np.mean(losses)),
+                test_loss=loss,
+                accuracy=accuracy,
+                compute_s=compute_s,
+                transfer_s=0.0,
+                waiting_s=0.0,
+                up_bytes=(up_bytes, 0),
+                down_bytes=(up_bytes, 0),
             )
-        )  # fmt: skip
+        )
     return Recording(initial_loss=initial_loss, rounds=tuple(rounds))

@@ -60,7 +60,7 @@ def paint_shops(folder: Path) -> dict[str, Path]:
 
 
 def plain_replies(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
-    """Right replies and mean loss of a state dict on a shop's held-back images, by plain PyTorch."""
+    """A state dict's correct predictions and mean loss on a shop's held-back images."""
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)

@@ -43,7 +43,7 @@ def test_a_slow_model_gets_a_short_evaluation_unless_the_user_chooses(tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_table", [False, True])
-def test_cloud_only_is_no_default_without_a_cloud(is_table: bool, tmp_path: Path) -> None:
+def test_cloud_only_is_no_default_without_a_cloud(*, is_table: bool, tmp_path: Path) -> None:
     scenario, profile = resolve(
         load_scenario("calm", settings=["evaluation.num_requests=5", "queue_factors=[1,1,1]"]), None
     )

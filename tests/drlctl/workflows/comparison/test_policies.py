@@ -65,7 +65,7 @@ def test_names_have_a_policy_and_a_tau_rule() -> None:
 
 
 def test_a_job_begins_with_the_tau_that_the_learned_policy_was_trained_with() -> None:
-    """The learned policy's job starts with the tau from its training, unless the name has a rule."""
+    """The learned policy's job starts with its training's tau, unless the name has a rule."""
     remote = OnDevice(name="any")
     deciders = dict.fromkeys(("greedy", "learned"), remote)
     policies = attach_tau_rules(

@@ -229,7 +229,7 @@ def test_a_misleading_sweep_is_refused(sweep: str, reason: str, tmp_path: Path) 
 @pytest.mark.long
 @pytest.mark.parametrize("needs_fallback", [False, True])
 def test_parts_on_a_cluster_give_the_same(
-    needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    *, needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Episodes that are simulated in several parts give the same table as all at once, also if one
     part needs the other simulator.
@@ -277,7 +277,7 @@ def test_parts_on_a_cluster_give_the_same(
 
 @pytest.mark.long
 def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
-    """As the reference the bound takes part, and the rule clearly costs more on the same episodes."""
+    """The bound runs as the reference, and the heuristic costs more on the same episodes."""
     scenario, profile = resolve("congested", None)
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))

@@ -157,7 +157,7 @@ def test_a_comparison_skips_refused_and_failed_jobs(
 
 @pytest.mark.slow
 def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
-    """If the server's node is killed and not restarted, the job ends without waiting for a timeout."""
+    """If the server's node is killed for good, the job ends without waiting for a timeout."""
 
     def kill_at_first_round(text: str, share: float) -> None:
         if "round 1 " in text:

@@ -284,7 +284,7 @@ def test_the_verdict_says_what_it_does_not_know(tmp_path: Path) -> None:
     ("outcomes", "may_be_chance"), [((1, 3, 1, 10), True), ((100, 300, 100, 1000), False)]
 )
 def test_the_verdict_says_when_a_gain_may_be_chance(
-    outcomes: tuple[int, int, int, int], may_be_chance: bool
+    outcomes: tuple[int, int, int, int], *, may_be_chance: bool
 ) -> None:
     comparison = compare_versions(
         FitJob(data=DataSpec(classes=("good",))), VersionOutcomes([outcomes])

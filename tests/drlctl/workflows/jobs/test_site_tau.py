@@ -1,4 +1,4 @@
-"""Jobs on a site with an own model and the device's own data, and the policy that learns their tau."""
+"""Jobs on a site with a user's model and a device's data, and the policy that learns their tau."""
 
 from __future__ import annotations
 

@@ -20,7 +20,8 @@ def plain(channels=3, num_classes=10, width=1.0):
     first = nn.Sequential(nn.Conv2d(channels, a, 3, 1, 1), nn.BatchNorm2d(a), nn.ReLU())
     second = nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU())
     third = nn.Sequential(nn.Conv2d(b, b, 3, 1, 1), nn.BatchNorm2d(b), nn.ReLU())
-    return nn.Sequential(first, second, third, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(b, num_classes))
+    head = [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(b, num_classes)]
+    return nn.Sequential(first, second, third, *head)
 """
 
 # torch exports networks, which takes seconds, or minutes on a busy host.
@@ -137,6 +138,7 @@ def test_trained_network_is_added_by_one_command(
     ],
 )
 def test_what_cannot_be_built_is_explained(
+    *,
     arguments: tuple[str, ...],
     code: int,
     message: str,

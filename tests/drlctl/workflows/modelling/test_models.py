@@ -37,7 +37,8 @@ class Own(nn.Module):
 
 class Plain(nn.Sequential):
     def __init__(self):
-        super().__init__(nn.Conv2d(3, 8, 3), nn.ReLU(), nn.Conv2d(8, 8, 3), nn.ReLU(), nn.Flatten(), nn.Linear(8 * 144, 4))
+        body = [nn.Conv2d(3, 8, 3), nn.ReLU(), nn.Conv2d(8, 8, 3), nn.ReLU()]
+        super().__init__(*body, nn.Flatten(), nn.Linear(8 * 144, 4))
 
 def unlucky():
     raise RuntimeError("no weights here")
@@ -46,7 +47,7 @@ def unlucky():
 
 @pytest.fixture(autouse=True)
 def plain_zoo(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The zoo without the model that the tests of runtime/models add to it for their whole session."""
+    """The zoo without the model that the tests of runtime/models add for their whole session."""
     monkeypatch.delitem(ZOO, "tiny", raising=False)
 
 

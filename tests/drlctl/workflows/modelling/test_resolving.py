@@ -90,7 +90,7 @@ def test_the_options_of_an_added_file_are_used_and_never_lost(
 
 @pytest.mark.parametrize("is_from_0_3", [False, True])
 def test_adding_a_model_again_changes_only_what_is_named(
-    tmp_path: Path, run_here: RunHere, is_from_0_3: bool
+    tmp_path: Path, run_here: RunHere, *, is_from_0_3: bool
 ) -> None:
     file = write(tmp_path, IMAGES, order=EYE)
     images = Path(paint(tmp_path, a="red", b="green", c="blue"))
@@ -163,7 +163,9 @@ def test_each_command_refuses_tflite_with_the_way_forward(
 
 
 @pytest.mark.parametrize("has_images", [True, False])
-def test_a_run_says_when_its_accuracy_is_only_agreement(has_images: bool, tmp_path: Path) -> None:
+def test_a_run_says_when_its_accuracy_is_only_agreement(
+    *, has_images: bool, tmp_path: Path
+) -> None:
     images = paint(tmp_path, blue="blue", red="red") if has_images else ""
     name = drlctl.add_model(
         write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"]

@@ -48,7 +48,7 @@ def test_own_profiles_come_before_the_shipped_one(capsys: pytest.CaptureFixture[
 
 
 def test_a_profile_decides_the_model() -> None:
-    """With the profile of another model, requests use that model; `--model` must not contradict it."""
+    """With another model's profile, requests use that model; `--model` must not contradict it."""
     save_profile(
         msgspec.structs.replace(SHIPPED, model="other", host_full_model_s=0.005), Path("other.json")
     )

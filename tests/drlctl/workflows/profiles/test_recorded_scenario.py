@@ -262,7 +262,7 @@ def test_the_speed_trace_keeps_the_last_measured_time(tmp_path: Path) -> None:
     [(10, 0, True), (10, 1, True), (3, 0, False), (10, 8, False)],
 )
 def test_offloads_that_keep_failing_on_a_working_link_show_a_slow_server(
-    tmp_path: Path, num_failed: int, num_stalled: int, is_slow: bool
+    tmp_path: Path, num_failed: int, num_stalled: int, *, is_slow: bool
 ) -> None:
     requests = requests_at(STEADY_S, tensor_bytes=1000)
     scenario, profile = measure(tmp_path, requests)

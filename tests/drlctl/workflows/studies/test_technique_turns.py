@@ -31,7 +31,7 @@ def test_off_and_on_alternate() -> None:
 
 
 def test_blocks_have_the_evaluations_requests() -> None:
-    """All blocks together have at least as many requests as the evaluation, and none is too short."""
+    """The blocks add up to at least the evaluation's requests, and none is too short."""
     scenario = load_scenario("calm")
     blocks = split_into_blocks(scenario).evaluation
     total = scenario.evaluation.num_requests * len(scenario.evaluation.seeds)

@@ -29,7 +29,7 @@ def double(x):
     ("edited", "is_same"),
     [(OTHER_PROSE, True), (SOURCE.replace("2", "3"), False)],
 )
-def test_only_code_counts_for_the_cache_key(tmp_path: Path, edited: str, is_same: bool) -> None:
+def test_only_code_counts_for_the_cache_key(tmp_path: Path, edited: str, *, is_same: bool) -> None:
     path = tmp_path / "module.py"
     path.write_text(SOURCE)
     before = compiler.dump_code(path)

@@ -46,7 +46,7 @@ def actions_for(sim: VectorSim) -> np.ndarray:
 def run_episode(
     sim: VectorSim, actions: np.ndarray, tau: int | None = None
 ) -> tuple[float, np.ndarray, float]:
-    """Mean latency, rounds before the last request, and decrease of the loss in the first episode."""
+    """Mean latency, rounds before the last request, and drop of the loss in the first episode."""
     sim.reset(SEEDS, TauSpec(tau=tau) if tau is not None else None)
     latencies, drop, rounds = [], 0.0, np.zeros(2)
     for row in actions:
@@ -81,7 +81,7 @@ def test_tau_takes_effect_with_the_next_round() -> None:
     scenario = constant()
     sim = make_sim(scenario, make_profile(scenario), JOB)
     sim.reset(SEEDS)
-    sim.job.decide(np.full(2, 30), np.full(2, True), sim.at_s)
+    sim.job.decide(np.full(2, 30), np.ones(2, dtype=bool), sim.at_s)
     assert (sim.job.tau_now == JOB.tau).all()
     actions = actions_for(sim)
     while (sim.job.num_rounds == 0).any():
@@ -172,7 +172,7 @@ def test_a_profile_of_another_job_is_refused() -> None:
 
 
 def test_adaptive_tau_pays_for_its_measurements() -> None:
-    """Adaptive tau ignores decisions, and its additional gradient and sketch cost time and bytes."""
+    """Adaptive tau ignores decisions, and its extra gradient and sketch cost time and bytes."""
     scenario = constant()
     sim = make_sim(scenario, make_profile(scenario), JOB)
     sim.reset(SEEDS, TauSpec(rule="adaptive", tau=5, budget_s=30.0))
@@ -181,7 +181,7 @@ def test_adaptive_tau_pays_for_its_measurements() -> None:
     assert sim.job.up_bytes == JOB.up_bytes + MORE_BYTES
     seen = set[int]()
     for row in actions_for(sim):
-        sim.job.decide(np.full(2, 77), np.full(2, True), sim.at_s)
+        sim.job.decide(np.full(2, 77), np.ones(2, dtype=bool), sim.at_s)
         sim.step(row)
         seen |= set(sim.job.tau_now.tolist())
 

@@ -73,7 +73,7 @@ def test_errors_of_sharing_are_counted() -> None:
 
 @pytest.mark.slow
 def test_without_classes_a_prediction_fits_only_its_own_image() -> None:
-    """Answers such as segmentation maps are right only for the image that they were computed for."""
+    """Predictions such as segmentation maps are correct only for their own image."""
     profile = msgspec.structs.replace(flawless(make_profile()), classes=())
     noisy = with_tier(
         steady(10.0, num_requests=NUM, **NOISY), "edge", cache=CacheConfig(max_distance=24)

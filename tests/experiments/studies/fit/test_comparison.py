@@ -76,7 +76,9 @@ def test_a_liar_cannot_hide_a_class_that_no_honest_client_could_show_alone() -> 
 
 
 @pytest.mark.parametrize(("other", "is_better"), [(IMPROVED, False), ((0, 60, 20, 20), True)])
-def test_three_lost_examples_are_a_collapse_if_losses_are_rare(other: Any, is_better: bool) -> None:
+def test_three_lost_examples_are_a_collapse_if_losses_are_rare(
+    other: Any, *, is_better: bool
+) -> None:
     """The chance is 2 (1 / 162)^3 in the first case, and 2 (1 / 2)^3 in the second."""
     comparison = judge([other, (0, 0, 2, 0)], [other, (0, 0, 1, 0)], [FLATTERING, FLATTERING])
     assert comparison.is_better == is_better
@@ -120,7 +122,7 @@ def test_a_silent_client_blocks_if_it_may_be_the_one_with_a_known_class(claimed:
 
 
 @pytest.mark.parametrize(("num_lost", "is_better"), [(2, True), (3, False)])
-def test_sums_suffice_only_if_no_class_can_be_lost(num_lost: int, is_better: bool) -> None:
+def test_sums_suffice_only_if_no_class_can_be_lost(num_lost: int, *, is_better: bool) -> None:
     assert judge([IMPROVED], [(0, 20, num_lost, 80)], has_sums_only=True).is_better == is_better
 
 

@@ -32,14 +32,29 @@ def make_level(index: int) -> LevelSummary:
     """A level whose figures fall with the level, except compute and energy, which rise."""
     falls, rises = float(6 - index), float(1 + index)
     measures = Measures(
-        offloaded_bytes=falls, num_links=(6 - index) // 3, transfer_s=falls, compute_s=rises, device_joules=rises, exposed=falls,
-        wan_bytes=falls, accuracy=0.9,
-    )  # fmt: skip
+        offloaded_bytes=falls,
+        num_links=(6 - index) // 3,
+        transfer_s=falls,
+        compute_s=rises,
+        device_joules=rises,
+        exposed=falls,
+        wan_bytes=falls,
+        accuracy=0.9,
+    )
     level = LEVELS[index]
     return LevelSummary(
-        key=level.key, name=level.name, trained="somehow", placement="somewhere", training=measures, inference=measures, latency_s=0.1,
-        requests=10, failed=0, served_accuracy=0.9, accuracy_range=(0.9, 0.9),
-    )  # fmt: skip
+        key=level.key,
+        name=level.name,
+        trained="somehow",
+        placement="somewhere",
+        training=measures,
+        inference=measures,
+        latency_s=0.1,
+        requests=10,
+        failed=0,
+        served_accuracy=0.9,
+        accuracy_range=(0.9, 0.9),
+    )
 
 
 def make_run() -> LevelsRun:
@@ -73,15 +88,26 @@ def test_requests_are_summed_up_by_hand() -> None:
     counts as wrong.
     """
 
-    def served(request: int, status: str, seconds: float, correct: bool) -> Record:
+    def served(request: int, status: str, seconds: float, *, correct: bool) -> Record:
         breakdown = Breakdown(transfer_s=(seconds, seconds), compute_s=(seconds, 0.0, seconds))
         return make_record(
-            request_id=request, status=status, latency_s=4 * seconds, breakdown=breakdown, energy_joules=seconds, link_bytes=(100, 10),
-            down_bytes=(5, 5), correct=correct, leakage=0.5,
-        )  # fmt: skip
+            request_id=request,
+            status=status,
+            latency_s=4 * seconds,
+            breakdown=breakdown,
+            energy_joules=seconds,
+            link_bytes=(100, 10),
+            down_bytes=(5, 5),
+            correct=correct,
+            leakage=0.5,
+        )
 
     measures = measure_inference(
-        [served(0, "ok", 1.0, True), served(1, "ok", 3.0, True), served(2, "deadline", 8.0, False)]
+        [
+            served(0, "ok", 1.0, correct=True),
+            served(1, "ok", 3.0, correct=True),
+            served(2, "deadline", 8.0, correct=False),
+        ]
     )
     assert measures == Measures(
         offloaded_bytes=100.0,
@@ -94,7 +120,7 @@ def test_requests_are_summed_up_by_hand() -> None:
         accuracy=2 / 3,
     )
     with pytest.raises(InvalidInput, match="no request was answered: deadline"):
-        measure_inference([served(0, "deadline", 1.0, False)])
+        measure_inference([served(0, "deadline", 1.0, correct=False)])
 
 
 def test_a_training_job_is_summed_up_by_its_kpis() -> None:

@@ -197,7 +197,7 @@ def test_trainings_are_one_row_with_a_longer_interval(short: ProfiledScenario) -
 @pytest.mark.slow
 @pytest.mark.parametrize("event_driven", [False, True])
 def test_progress_names_a_policy_and_advances_while_it_runs(
-    short: ProfiledScenario, event_driven: bool
+    short: ProfiledScenario, *, event_driven: bool
 ) -> None:
     greedy = Greedy(build_action_set_costs(*short))
     steps = []

@@ -24,7 +24,7 @@ SEEDS = (1001, 1002)
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Record]]:
-    """A run of all heuristics on the congested scenario, with the simulator in place of live nodes."""
+    """A run of all heuristics on the congested scenario, with the simulator for live nodes."""
     shipped = make_scenario()
     scenario = adapt_for_evaluation(
         msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=30))

@@ -22,8 +22,8 @@ from tests.support.experiments.summaries import DEARER, INFO, NOISE, summary_of,
 from tests.support.experiments.toy_system import DEVICE, EDGE, toy_scenario
 
 POLICY_KEYS = {
-    "requests", "failed", "cost_mean", "cost_ci95", "latency_p50_s", "latency_p95_s", "miss_fraction", "accuracy",
-    "energy_joules_mean", "uplink_bytes_mean", "decision_p50_s",
+    "requests", "failed", "cost_mean", "cost_ci95", "latency_p50_s", "latency_p95_s",
+    "miss_fraction", "accuracy", "energy_joules_mean", "uplink_bytes_mean", "decision_p50_s",
 }  # fmt: skip
 
 
@@ -115,15 +115,21 @@ def test_saved_is_loaded(tmp_path: Path) -> None:
 def test_the_breakdown_is_complete() -> None:
     """The parts in reports sum to the whole latency."""
     breakdown = Breakdown(
-        client_s=1, preprocess_s=2, decision_s=4, queue_s=(8, 16, 32), compute_s=(64, 128, 256), serialise_s=(512, 1024, 2048),
-        transfer_s=(4096, 8192), postprocess_s=16384,
-    )  # fmt: skip
+        client_s=1,
+        preprocess_s=2,
+        decision_s=4,
+        queue_s=(8, 16, 32),
+        compute_s=(64, 128, 256),
+        serialise_s=(512, 1024, 2048),
+        transfer_s=(4096, 8192),
+        postprocess_s=16384,
+    )
     assert split_latency(breakdown)["queue edge"] == 16
     assert sum(split_latency(breakdown).values()) == breakdown.total_s() == 2**15 - 1
 
 
 def test_a_win_is_paired_and_signed() -> None:
-    """A constant paired difference has an interval of length 0, relative to the heuristic's cost."""
+    """A constant paired difference has a zero-width interval, relative to the heuristic's cost."""
     summary = summary_of(
         three_seeds("learned", NOISE),
         three_seeds("greedy", DEARER),
@@ -242,7 +248,7 @@ def test_emulation_is_said_aloud() -> None:
 
 
 @pytest.mark.parametrize(("steal", "is_named"), [(0.25, True), (0.01, False), (None, False)])
-def test_steal_time_is_a_caveat(steal: float | None, is_named: bool) -> None:
+def test_steal_time_is_a_caveat(steal: float | None, *, is_named: bool) -> None:
     """A caveat names policies with much steal time."""
     summary = summary_of(
         three_seeds("learned", NOISE, host_steal=0.0),
@@ -336,7 +342,7 @@ def test_neither_the_bound_nor_a_fixed_tau_is_the_best_heuristic() -> None:
     ("num_fallbacks", "is_reported"), [(0, False), (1, False), (2, True), (39, True)]
 )
 def test_a_policy_that_the_fallback_replaced_is_reported(
-    num_fallbacks: int, is_reported: bool
+    num_fallbacks: int, *, is_reported: bool
 ) -> None:
     """From more than 1 % on, a sentence has the share and what helps."""
     records = [

@@ -114,18 +114,41 @@ def test_figures_by_hand() -> None:
     times = Breakdown(compute_s=(0.01, 0.02, 0.0))
     records = [
         make_record(
-            request_id=0, latency_s=0.1, correct=True, energy_joules=0.3, link_bytes=(100, 10), leakage=0.5,
-            breakdown=times, memory_bytes=(5, 7, 100), simulated_latency_s=0.11, simulated_status="ok",
+            request_id=0,
+            latency_s=0.1,
+            correct=True,
+            energy_joules=0.3,
+            link_bytes=(100, 10),
+            leakage=0.5,
+            breakdown=times,
+            memory_bytes=(5, 7, 100),
+            simulated_latency_s=0.11,
+            simulated_status="ok",
         ),
         make_record(
-            request_id=1, latency_s=0.2, correct=False, energy_joules=0.1, link_bytes=(0, 0), leakage=0.0,
-            breakdown=Breakdown(compute_s=(0.01, 0.0, 0.0)), memory_bytes=(6, 7, 100), simulated_latency_s=0.14, simulated_status="ok",
+            request_id=1,
+            latency_s=0.2,
+            correct=False,
+            energy_joules=0.1,
+            link_bytes=(0, 0),
+            leakage=0.0,
+            breakdown=Breakdown(compute_s=(0.01, 0.0, 0.0)),
+            memory_bytes=(6, 7, 100),
+            simulated_latency_s=0.14,
+            simulated_status="ok",
         ),
         make_record(
-            request_id=2, latency_s=0.3, status="deadline", correct=None, energy_joules=0.2, link_bytes=(50, 0), leakage=0.1,
-            breakdown=Breakdown(), memory_bytes=(5, 7, 100),
+            request_id=2,
+            latency_s=0.3,
+            status="deadline",
+            correct=None,
+            energy_joules=0.2,
+            link_bytes=(50, 0),
+            leakage=0.1,
+            breakdown=Breakdown(),
+            memory_bytes=(5, 7, 100),
         ),
-    ]  # fmt: skip
+    ]
     setting = measure_setting("x", tabulate_records(records))
     assert (setting.requests, setting.failed) == (3, 1)
     assert setting.latency_p50_s == 0.2
@@ -228,9 +251,15 @@ def test_changes_by_hand() -> None:
         for index in range(8)
     ]
     on = [
-        make_record(request_id=index, latency_s=0.05 if index < 4 else 0.2, correct=index != 0, energy_joules=0.1, link_bytes=(25, 0))
+        make_record(
+            request_id=index,
+            latency_s=0.05 if index < 4 else 0.2,
+            correct=index != 0,
+            energy_joules=0.1,
+            link_bytes=(25, 0),
+        )
         for index in range(8)
-    ]  # fmt: skip
+    ]
     change = compute_change(tabulate_records(off), tabulate_records(on))
     assert change.latency.mean == pytest.approx(0.0)
     assert change.latency.low < 0 < change.latency.high

@@ -81,7 +81,7 @@ def test_a_given_decision_is_carried_out_on_the_device() -> None:
     ("label", "correct"), [("b", True), ("a", False), ("unknown", False), ("", None)]
 )
 def test_a_response_is_compared_with_the_label_of_its_request(
-    label: str, correct: bool | None
+    label: str, *, correct: bool | None
 ) -> None:
     """Labels are names, so they hold for versions that number their classes differently."""
     device = make_device()
@@ -377,7 +377,7 @@ NAN = np.full((1, 3), np.nan, np.float32)
     ],
 )
 def test_only_outputs_of_the_right_type_pass_as_not_finite(
-    outputs: list[np.ndarray], exit: int, is_passed_on: bool, varying: bool
+    outputs: list[np.ndarray], exit: int, *, is_passed_on: bool, varying: bool
 ) -> None:
     """A user's network may turn the client's floats into NaN.
 
@@ -431,7 +431,7 @@ def test_a_model_without_classes_answers_without_a_prediction() -> None:
 
 
 @pytest.mark.parametrize("wanted", [False, True])
-def test_the_output_follows_the_outcome_when_they_are_wanted(wanted: bool) -> None:
+def test_the_output_follows_the_outcome_when_they_are_wanted(*, wanted: bool) -> None:
     """The output tensor is sent only to clients that ask for it."""
     device = make_device()
     message = Submit(

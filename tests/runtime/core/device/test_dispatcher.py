@@ -245,7 +245,7 @@ def test_estimates_follow_the_size_of_the_input(place: str) -> None:
 
 
 @pytest.mark.parametrize("was_sent", [False, True])
-def test_a_slow_device_waits_for_the_end_of_an_outage(was_sent: bool) -> None:
+def test_a_slow_device_waits_for_the_end_of_an_outage(*, was_sent: bool) -> None:
     site = ExactSite(choose_least_backlog, device=SLOW)
     site.request(1.0, number=was_sent)
     lose_edge(site)
@@ -350,7 +350,7 @@ def test_a_split_request_that_is_at_risk_before_it_is_sent_is_still_hedged() -> 
 )
 @pytest.mark.parametrize("has_outage", [False, True])
 def test_an_episode_and_an_application_get_the_same_outcomes(
-    has_outage: bool, decides: bool, deadlines_s: list[float], grace_s: float
+    *, has_outage: bool, decides: bool, deadlines_s: list[float], grace_s: float
 ) -> None:
     """The load is twice the capacity.
 

@@ -170,8 +170,8 @@ def test_a_clients_own_decision_is_kept() -> None:
 
 
 def test_the_device_does_not_begin_before_the_response_is_overdue() -> None:
-    assert choose_hedge_at_s(0.2, 0.16, 1.0, False, 0.0) == pytest.approx(0.5)
-    assert choose_hedge_at_s(0.81, 0.16, 1.0, False, 0.0) > 1.0
+    assert choose_hedge_at_s(0.2, 0.16, 1.0, is_doubtful=False, at_s=0.0) == pytest.approx(0.5)
+    assert choose_hedge_at_s(0.81, 0.16, 1.0, is_doubtful=False, at_s=0.0) > 1.0
 
 
 def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
@@ -207,6 +207,7 @@ def test_after_a_failed_backup_the_deadline_still_holds() -> None:
 
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_a_late_response_does_not_answer_a_later_request_with_the_same_id(
+    *,
     is_answered: bool,
 ) -> None:
     device, run = overdue()
@@ -277,7 +278,7 @@ def test_a_clients_decision_a_bad_input_and_a_late_refusal_are_final(
     [("internal", 1, True), (None, 1, True), ("overload", 1, False), (None, math.nan, False)],
 )
 def test_only_a_faulty_edge_is_avoided_until_it_answers_a_probe(
-    status: Status | None, own_factor: float, is_avoided: bool
+    status: Status | None, own_factor: float, *, is_avoided: bool
 ) -> None:
     """A busy edge is not faulty, nor is one whose invalid responses the device gets too."""
     device = make_device(fallback=offload)
@@ -354,7 +355,7 @@ def test_encoded_outputs_fail_only_the_attempt_that_they_belong_to() -> None:
     [("overload", (1, 3), False), ("overload", (3, 3), True), ("internal", (1, 3), True)],
 )
 def test_a_late_partitioned_request_does_not_block_the_next_ones(
-    status: Status, next_cuts: tuple[int, int], has_backup: bool
+    status: Status, next_cuts: tuple[int, int], *, has_backup: bool
 ) -> None:
     device = make_device(fallback=lambda _: decision((1, 3)))
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))

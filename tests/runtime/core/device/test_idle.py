@@ -84,7 +84,7 @@ def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_costs_no_request(
 
 @pytest.mark.parametrize("has_answered", [False, True])
 def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(
-    idle: DeviceMachine, has_answered: bool
+    idle: DeviceMachine, *, has_answered: bool
 ) -> None:
     idle.handle(received(StatusQuery(request_id=0), at_s=100.0))
     # Only the edge's system has answered.

@@ -50,7 +50,9 @@ def test_a_constant_error_becomes_the_reserve() -> None:
 
 
 @pytest.mark.parametrize(("num_on_time", "is_overloaded"), [(4, True), (99, False)])
-def test_lasting_overload_keeps_time_for_the_client(num_on_time: int, is_overloaded: bool) -> None:
+def test_lasting_overload_keeps_time_for_the_client(
+    num_on_time: int, *, is_overloaded: bool
+) -> None:
     state = Congestion()
     for is_miss in [*[False] * num_on_time, True] * 20:
         congestion.add_verdict(state, is_miss)

@@ -179,7 +179,7 @@ def test_a_message_on_its_way_is_no_silence() -> None:
 
 @pytest.mark.parametrize(("second_s", "num_probes"), [(0.015, 0), (0.2, 1)])
 def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_probes: int) -> None:
-    """A transfer that waited for a lost packet does not make the link seem slow for PROBE_AFTER_S."""
+    """A transfer that waited for a lost packet makes no link seem slow for PROBE_AFTER_S."""
     up = connection()
     for request_id, at_s, duration_s in ((1, 0.0, 0.01), (2, 0.1, second_s)):
         give(up, request_id, at_s)

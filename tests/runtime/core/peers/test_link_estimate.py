@@ -24,7 +24,7 @@ from drlctl.runtime.core.peers.link_estimate import (
 def measured() -> LinkEstimate:
     """500 kB/s and a round trip of 20 ms, with an acknowledgement in time at 1.22 s."""
     link = LinkEstimate()
-    on_pong(link, 0.02, True)
+    on_pong(link, 0.02, was_alone=True)
     on_ack(link, Transfer(100_000, 1.0), 1.22)
     return link
 
@@ -77,7 +77,7 @@ def test_the_rate_comes_from_acknowledgements(
 ) -> None:
     """The rate is estimated from pings and acknowledgements."""
     link = LinkEstimate()
-    on_pong(link, 2 * delay_s, True)
+    on_pong(link, 2 * delay_s, was_alone=True)
     free_s = 0.0
     arrivals = []
     for size in sizes:
@@ -92,7 +92,7 @@ def test_delay_estimate_follows_the_smallest_ping() -> None:
     """A faster ping changes the estimated delay at once, and a slower one only a little."""
     link = LinkEstimate()
     for round_trip_s in (0.04, 0.10, 0.02):
-        on_pong(link, round_trip_s, True)
+        on_pong(link, round_trip_s, was_alone=True)
     assert link.delay_s == pytest.approx(0.01)
 
 
@@ -111,7 +111,7 @@ def test_small_payloads_do_not_replace_a_recent_rate() -> None:
 
 
 def test_scheduling_delays_of_single_packets_do_not_make_a_lan_slow() -> None:
-    """A device with rare requests seldom probes, so its next large request would not be offloaded."""
+    """A device with rare requests seldom probes, so its next large request would stay local."""
     link = LinkEstimate()
     on_ack(link, Transfer(100_000, 0.0), 0.004)
     for at_s in range(15, 60, 5):
@@ -126,8 +126,8 @@ def estimates(times_s: list[float], jitter_s: float = 0.005) -> list[float]:
     rng, link, found = np.random.default_rng(0), LinkEstimate(), []
     for number, sending_s in enumerate(times_s):
         for _ in range(3):
-            on_pong(link, 0.03 + rng.uniform(-jitter_s, jitter_s), True)
-        on_pong(link, 0.03 + sending_s, False)
+            on_pong(link, 0.03 + rng.uniform(-jitter_s, jitter_s), was_alone=True)
+        on_pong(link, 0.03 + sending_s, was_alone=False)
         on_ack(
             link,
             Transfer(15_000, number / 3),
@@ -164,7 +164,7 @@ def test_a_sudden_change_counts_unless_one_lost_packet_explains_it(
 def test_round_trips_behind_a_full_buffer_are_forgotten_when_it_has_drained() -> None:
     link = LinkEstimate()
     for round_trip_s in [2.0] * 100 + [0.03] * 2:
-        on_pong(link, round_trip_s, True)
+        on_pong(link, round_trip_s, was_alone=True)
     on_ack(link, Transfer(15_000, 0.0), 0.15)
     assert link.rate_bytes_per_s == pytest.approx(125_000)
 
@@ -187,7 +187,7 @@ def test_a_larger_payload_needs_longer_but_not_a_second_round_trip() -> None:
 
 
 @pytest.mark.parametrize(("round_trip_s", "is_paused"), [(0.045, False), (0.1, True)])
-def test_a_ping_that_meets_no_queue_ends_a_pause(round_trip_s: float, is_paused: bool) -> None:
+def test_a_ping_that_meets_no_queue_ends_a_pause(round_trip_s: float, *, is_paused: bool) -> None:
     link = LinkEstimate()
     on_pong(link, 0.04, was_alone=True)
     link.congestion.paused_until_s = 5.0

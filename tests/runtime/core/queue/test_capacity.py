@@ -105,7 +105,7 @@ def test_batches_grow_while_that_pays(fixed_fraction: float, expected: tuple[int
 
 @pytest.mark.parametrize(("fixed_fraction", "pays"), [(0.0, False), (0.5, True)])
 def test_noise_does_not_decide_whether_an_accelerator_batches(
-    fixed_fraction: float, pays: bool
+    fixed_fraction: float, *, pays: bool
 ) -> None:
     rng = random.Random(0)
 

@@ -67,7 +67,7 @@ def test_equal_weights_alternate() -> None:
 
 
 def test_weights_are_shares() -> None:
-    """A tenant with weight 2 gets twice as many turns, and ties go to the tenant that came first."""
+    """A tenant with weight 2 gets twice as many turns, and ties go to the earlier tenant."""
     fates = simulate(
         OneModelQueue(1000, tenancy({"a": 2, "b": 1})), backlogged({"a": [1] * 6, "b": [1] * 3})
     )

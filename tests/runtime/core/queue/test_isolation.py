@@ -45,6 +45,7 @@ def contend(
     loud_load: float,
     loud_s: float,
     credit_s: float = CREDIT_S,
+    *,
     quota: bool = False,
 ) -> tuple[Fate, ...]:
     """Results of the quiet tenant's jobs in three runs.
@@ -77,10 +78,12 @@ def p95_s(
     loud_load: float,
     loud_s: float,
     credit_s: float = CREDIT_S,
+    *,
     quota: bool = False,
 ) -> float:
     """The quiet tenant's p95 latency."""
-    return percentile_s(contend(quiet_load, loud_load, loud_s, credit_s, quota), "quiet", 95)
+    fates = contend(quiet_load, loud_load, loud_s, credit_s, quota=quota)
+    return percentile_s(fates, "quiet", 95)
 
 
 @pytest.mark.parametrize("quiet_load", [0.15, 0.30, 0.45])

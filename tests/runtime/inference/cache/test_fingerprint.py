@@ -23,7 +23,7 @@ def differing_bits(left: bytes | None, right: bytes | None) -> int:
 
 
 def test_sketch_bits_are_the_signs_of_projections() -> None:
-    """Each bit of a sketch is the sign of a projection of the centred input on a seeded direction."""
+    """Each bit of a sketch is the sign of the centred input's projection on a seeded direction."""
     values = np.array([3.0, -1.0, 0.0, 2.0], dtype=np.float32)
     directions = np.random.default_rng(0).standard_normal((4, SKETCH_BITS), dtype=np.float32)
     expected = np.packbits((values - 1.0) @ directions > 0).tobytes()
@@ -32,7 +32,7 @@ def test_sketch_bits_are_the_signs_of_projections() -> None:
 
 @pytest.mark.parametrize("degrees", [10, 45, 90])
 def test_differing_bits_measure_the_angle(degrees: int) -> None:
-    """The share of differing bits estimates the angle between two inputs, divided by 180 degrees."""
+    """The share of differing bits estimates the angle between two inputs, over 180 degrees."""
     radians = np.deg2rad(degrees)
     first = np.array([1, -1, 0, 0], dtype=np.float32)
     second = np.cos(radians) * first + np.sin(radians) * np.array([0, 0, 1, -1], dtype=np.float32)

@@ -150,7 +150,7 @@ def test_answers_are_copies_that_cannot_be_written() -> None:
 @pytest.mark.parametrize(
     ("count", "distinct"), [(1, False), (17, False), (600, False), (300, True)]
 )
-def test_memory_really_used_stays_below_what_is_counted(count: int, distinct: bool) -> None:
+def test_memory_really_used_stays_below_what_is_counted(count: int, *, distinct: bool) -> None:
     """The cache uses at most the memory that it counts."""
     tracemalloc.start()
     try:

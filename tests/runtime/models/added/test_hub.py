@@ -59,6 +59,7 @@ class FakeHub:
         self,
         repository: str,
         revision: str | None,
+        *,
         local_files_only: bool,
         allow_patterns: list[str],
     ) -> str:

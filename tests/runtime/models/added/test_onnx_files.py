@@ -252,7 +252,8 @@ def test_a_classical_model_has_its_own_classes(tmp_path: Path) -> None:
     """
     names = '["low", "middle", "high"]'
     body = f"""filled = ai.onnx.ml.Imputer<imputed_value_floats=[0.0], replaced_value_float=nan>(x)
-        label, p = ai.onnx.ml.LinearClassifier<classlabels_strings={names}, coefficients=[9.0,0.0,0.0,0.0,9.0,0.0,0.0,0.0,9.0],
+        label, p = ai.onnx.ml.LinearClassifier<classlabels_strings={names},
+            coefficients=[9.0,0.0,0.0,0.0,9.0,0.0,0.0,0.0,9.0],
             intercepts=[0.0,0.0,0.0], post_transform="SOFTMAX">(filled)
         shares = ai.onnx.ml.ZipMap<classlabels_strings={names}>(p)"""
     file = write(

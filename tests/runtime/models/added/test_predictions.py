@@ -43,6 +43,7 @@ def options(tmp_path: Path) -> ModelOptions:
 )
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_answers_of_every_kind_have_a_quality(
+    *,
     factory: str,
     settings: Settings,
     kind: str,
@@ -85,6 +86,7 @@ def test_answers_of_every_kind_have_a_quality(
     ],
 )
 def test_a_kind_that_does_not_fit_is_refused(
+    *,
     factory: str,
     prediction: str,
     error: type[DrlctlError],

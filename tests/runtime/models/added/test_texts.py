@@ -103,7 +103,7 @@ class Encoder(nn.Module):
 @pytest.mark.slow
 @pytest.mark.parametrize("has_data", [True, False])
 def test_a_module_of_the_hub_is_pooled_at_any_length(
-    has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    *, has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     declare(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')

@@ -142,7 +142,8 @@ def write_detector(folder: Path, side: int) -> Path:
 
     The box is the middle of the input, in pixels of whatever size that has.
     """
-    body = """a = Conv(x, same)  b = Relu(a)  cells = Conv<strides = [8, 8]>(b, head)  scores = Reshape(cells, flat)
+    body = """a = Conv(x, same)  b = Relu(a)
+        cells = Conv<strides = [8, 8]>(b, head)  scores = Reshape(cells, flat)
         pooled = GlobalLpPool<p = 1>(b)  area = ReduceSum<keepdims = 0>(pooled)  side = Sqrt(area)
         box = Mul(side, shares)  y = Add(scores, box)"""
     weights = {
@@ -176,7 +177,7 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
 
 
 def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_path: Path) -> None:
-    """It has another size, layout, order of colours and normalisation, and returns probabilities."""
+    """It has another size, layout, colour order and normalisation, and returns probabilities."""
     images = colours(tmp_path)
     odd = (
         "(float[1,7,7,3] last) => (float[1,3] shares) { x = Transpose<perm=[0,3,1,2]>(last)"

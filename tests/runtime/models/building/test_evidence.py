@@ -187,6 +187,7 @@ def test_each_kind_of_prediction_has_evidence_that_can_fail(
     break_int8: Callable[..., None],
     prediction: str,
     shape: tuple[int, ...],
+    *,
     is_broken: bool,
 ) -> None:
     break_int8("last", (2, 2), -2 if is_broken else 2.0001)
@@ -234,7 +235,11 @@ def test_frames_without_objects_are_no_evidence(
 )
 @pytest.mark.usefixtures("_no_image_codecs")
 def test_a_detector_may_neither_lose_objects_nor_invent_them(
-    tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
+    tmp_path: Path,
+    break_int8: Callable[..., None],
+    fault: tuple[str, int, float],
+    *,
+    is_trusted: bool,
 ) -> None:
     break_int8(*fault)
     engine = add_detector(
@@ -328,10 +333,9 @@ def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(
 ) -> None:
     run = Engine.run
 
-    def lose_tensors(
-        engine: Engine, variant: str, start: int, stop: int, exit: int | None, tensors: Any
-    ) -> list[np.ndarray]:
-        outputs = run(engine, variant, start, stop, exit, tensors)
+    def lose_tensors(engine: Engine, variant: str, *segment_and_tensors: Any) -> list[np.ndarray]:
+        _, _, exit, _ = segment_and_tensors
+        outputs = run(engine, variant, *segment_and_tensors)
         return (
             [np.zeros_like(each) for each in outputs]
             if variant == "int8" and exit is None

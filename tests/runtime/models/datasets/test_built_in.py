@@ -20,7 +20,8 @@ READ = """
 import hashlib, sys
 from drlctl.runtime.models.datasets import load_dataset
 test = load_dataset("digits").splits["test"]
-print(hashlib.sha256(test.images.tobytes() + test.labels.tobytes()).hexdigest(), "sklearn" in sys.modules)
+digest = hashlib.sha256(test.images.tobytes() + test.labels.tobytes()).hexdigest()
+print(digest, "sklearn" in sys.modules)
 """
 
 
@@ -52,7 +53,7 @@ def assert_same(got: dict[str, Examples], expected: dict[str, Examples]) -> None
 def test_what_is_kept_is_what_was_made(
     filled: Path, splits: dict[str, Examples], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Cached data equal the original ones, are read without scikit-learn, and depend on the seed."""
+    """Cached data equal the originals, are read without scikit-learn, and depend on the seed."""
     monkeypatch.setenv("DRLCTL_CACHE", str(filled))
     read = load_dataset("digits")
     assert read.classes == digits.CLASSES
@@ -75,6 +76,7 @@ def test_what_is_kept_is_what_was_made(
 
 @pytest.mark.parametrize("damage", ["torn", "flipped", "foreign", "empty"])
 def test_a_damaged_file_is_made_again(
+    *,
     filled: Path,
     splits: dict[str, Examples],
     damage: str,

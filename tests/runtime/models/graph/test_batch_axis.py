@@ -155,7 +155,7 @@ def test_rows_that_meet_only_for_rare_inputs_are_not_batched(axes: list[int]) ->
 
 
 @pytest.mark.parametrize(("rows", "opened"), [(4, True), (1, False)])
-def test_indices_are_tried_within_their_table(rows: int, opened: bool) -> None:
+def test_indices_are_tried_within_their_table(rows: int, *, opened: bool) -> None:
     """A segment with integer indices is converted if it runs with small ones."""
     table = numpy_helper.from_array(np.ones((rows, 3), np.float32), "table")
     body = helper.make_graph(

@@ -156,7 +156,7 @@ def test_outputs_of_one_depth_or_of_several_shapes_are_one_prediction(
 @pytest.mark.parametrize(
     ("branches", "possible"), [(MAX_CUT_TENSORS, True), (MAX_CUT_TENSORS + 1, False)]
 )
-def test_no_cut_has_more_tensors_than_a_message(branches: int, possible: bool) -> None:
+def test_no_cut_has_more_tensors_than_a_message(branches: int, *, possible: bool) -> None:
     """The cut across all branches exists only if a message can carry it."""
     writer = GraphWriter()
     results = [writer.conv("x") for _ in range(branches)]
@@ -278,7 +278,7 @@ def test_nothing_dominated_is_chosen(found: list[CutPoint]) -> None:
 
 @st.composite
 def residual_networks(draw: st.DrawFn) -> onnx.ModelProto:
-    """Random networks in which each layer adds the result of any earlier one, with exits anywhere."""
+    """Random networks in which each layer adds any earlier one's result, with exits anywhere."""
     writer = GraphWriter(draw(st.integers(0, 1000)))
     made, outputs = [writer.conv("x")], []
     for _ in range(draw(st.integers(2, 7))):

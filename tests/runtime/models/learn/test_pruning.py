@@ -22,7 +22,7 @@ def network() -> nn.Module:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("has_norms", "share"), [(True, 0.7), (False, 0.5), (False, 0.3)])
-def test_work_is_cut_to_the_share_asked_for(has_norms: bool, share: float) -> None:
+def test_work_is_cut_to_the_share_asked_for(*, has_norms: bool, share: float) -> None:
     """The pruned network has at most the given share of the FLOPs, and the same outputs."""
     before = network()
     for name, module in list(before.named_modules()):

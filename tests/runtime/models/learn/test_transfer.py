@@ -1,4 +1,4 @@
-"""Tests of transfer learning: a trained network gets a new head, and its first layers are frozen."""
+"""Transfer learning: a trained network gets a new head, and its first layers are frozen."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ def resized(writer: GraphWriter) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("write", [chain, cascade, resized])
 def test_graphs_survive_in_half_precision(write: object) -> None:
-    """The converted graph gives float32's results up to rounding, as a whole and split at any cut."""
+    """The converted graph gives float32's results up to rounding, whole and split at any cut."""
     writer = GraphWriter()
     graph = stage(writer.model(write(writer)))  # type: ignore[operator]
     check(graph)

@@ -37,6 +37,7 @@ class Builder:
         source: str,
         result: str,
         shape: tuple[int, int, int],
+        *,
         groups: int = 1,
         stride: int = 1,
     ) -> None:

@@ -201,7 +201,7 @@ def test_a_request_keeps_its_version_through_a_change_and_a_late_client_is_told_
 
 @pytest.mark.parametrize(("others", "is_sent"), [((), False), ((NEW.version,), True)])
 def test_the_device_computes_a_version_that_the_edge_lacks(
-    others: tuple[str, ...], is_sent: bool
+    others: tuple[str, ...], *, is_sent: bool
 ) -> None:
     device = device_with_both(ON_EDGE)
     edge = NodeTelemetry(tier="edge", versions={"tiny": OLD.version}, other_versions=others)
@@ -268,7 +268,7 @@ def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
         (b"unreadable", False),
     ],
 )
-def test_limits_apply_before_their_release_is_loaded(limits: bytes, is_sent: bool) -> None:
+def test_limits_apply_before_their_release_is_loaded(limits: bytes, *, is_sent: bool) -> None:
     device = device_with_both(ON_EDGE)
     tell(device, Rollout(present=FIRST, candidate=THIRD, limits=limits))
     assert bool(sent(ask(device, 1, ""), "up")) == is_sent
@@ -289,7 +289,7 @@ def test_an_impossible_deadline_does_not_count_against_the_slo(
 
 @pytest.mark.parametrize(("version", "is_unfit"), [(OLD.version, True), (NEW.version, False)])
 def test_an_input_that_fits_only_the_present_version_is_reported_against_the_candidate(
-    version: str, is_unfit: bool
+    version: str, *, is_unfit: bool
 ) -> None:
     device = device_with_both()
     tell(device, CANDIDATES_TURN)

@@ -62,7 +62,7 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
 
 @pytest.mark.parametrize(("is_closed", "held"), [(True, [1, 3, 5]), (False, [3, 5])])
 def test_requests_are_held_until_the_controller_answers_again(
-    is_closed: bool, held: list[int]
+    *, is_closed: bool, held: list[int]
 ) -> None:
     device = make_device(controller=True, upstream=False)
     if is_closed:

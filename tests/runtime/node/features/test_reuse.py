@@ -126,6 +126,7 @@ def compute_on_edge(
     request_id: int,
     at_s: float,
     given: Decision,
+    *,
     stage: int,
     tensor: np.ndarray,
     **more: str,
@@ -172,7 +173,7 @@ def test_the_same_image_again_is_answered_by_the_device_at_once() -> None:
 def test_the_same_work_again_is_answered_by_the_edge_at_once(given_: Decision, stage: int) -> None:
     """Repeated work is answered from the edge's cache, for raw inputs and for activations."""
     edge, tensor = caching_node(), image() if stage == 0 else features()
-    compute_on_edge(edge, 1, 1.0, given_, stage, tensor)
+    compute_on_edge(edge, 1, 1.0, given_, stage=stage, tensor=tensor)
     out = settle(edge, work_of(2, 2.0, given_, stage, tensor))
     result = result_of(out)
     assert [type(message) for message in sent(out, "down")] == [Result]
@@ -201,7 +202,7 @@ def test_the_edge_remembers_what_the_cloud_computed() -> None:
 
 
 def test_a_hit_on_the_edge_is_not_stored_on_the_device() -> None:
-    """A cached response from the edge is marked in the outcome, and the device does not store it."""
+    """A response from the edge's cache is marked in the outcome, and not stored on the device."""
     device = caching_device()
     for request_id in (1, 2):
         assert (
@@ -357,7 +358,7 @@ def test_the_tensors_of_a_cut_are_served_by_equal_ones_only() -> None:
     edge = caching_node(CacheConfig(max_distance=256))
     rng = np.random.default_rng(0)
     tensor = rng.standard_normal((1, 4)).astype(np.float32)
-    compute_on_edge(edge, 1, 1.0, EDGE_CUT, 1, tensor)
+    compute_on_edge(edge, 1, 1.0, EDGE_CUT, stage=1, tensor=tensor)
     assert len(runs(settle(edge, work_of(2, 2.0, EDGE_CUT, 1, tensor * np.float32(1.001))))) == 1
 
 
@@ -480,7 +481,7 @@ def test_an_episode_begins_with_nothing_remembered(node: str) -> None:
         assert counters(device, 4.0)["cache_stored"] == 1
     else:
         edge = caching_node()
-        compute_on_edge(edge, 1, 1.0, EDGE_ALL, 0, image())
+        compute_on_edge(edge, 1, 1.0, EDGE_ALL, stage=0, tensor=image())
         edge.handle(start)
         assert len(runs(settle(edge, work_of(2, 3.0, EDGE_ALL, 0, image())))) == 1
 

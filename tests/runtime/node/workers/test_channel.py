@@ -13,7 +13,7 @@ from drlctl.runtime.node.workers.channel import Channel
 
 def test_a_peer_that_does_not_read_stalls_no_event_loop() -> None:
     ours, theirs = (Channel(end, np.ndarray) for end in socket.socketpair())
-    ours.socket.setblocking(False)
+    ours.socket.settimeout(0.0)  # non-blocking
     arrays = [np.arange(1_000_000), np.eye(2, dtype=np.float32)]
 
     async def exchange() -> None:

@@ -136,7 +136,8 @@ def test_cancelling_ends_an_emulated_wait(
 @pytest.mark.slow
 def test_a_lack_of_memory_is_not_the_inputs_fault(tmp_path: Path) -> None:
     graph = """(int64[1,N] x) => (float[1,N] y) {
-        size = ReduceMax<axes=[1], keepdims=0>(x)  zeros = ConstantOfShape(size)  sum = ReduceSum(zeros)  z = Cast<to=1>(x)  y = Add(z, sum)
+        size = ReduceMax<axes=[1], keepdims=0>(x)  zeros = ConstantOfShape(size)
+        sum = ReduceSum(zeros)  z = Cast<to=1>(x)  y = Add(z, sum)
     }"""
     engine = add(write(tmp_path, graph), unlabelled=arrays(tmp_path, x=np.arange(8).reshape(4, 2)))
     payload = pack([np.full((1, 3), 10**13)])

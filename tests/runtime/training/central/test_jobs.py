@@ -95,7 +95,7 @@ def test_only_what_has_not_arrived_is_sent_again() -> None:
 
 @pytest.mark.parametrize("keeps", [True, False])
 def test_a_root_that_dies_during_the_upload_goes_on_where_it_was(
-    tmp_path: Path, keeps: bool
+    tmp_path: Path, *, keeps: bool
 ) -> None:
     """The server is killed after the first chunk.
 

@@ -22,8 +22,16 @@ def record(
 ) -> RoundRecord:
     """The record of a round with all clients."""
     return RoundRecord(
-        round=number, tau=1, at_s=2.0 * number, clients=names, loss=1.0, accuracy=accuracy, compute_s=1.0, transfer_s=0.5, waiting_s=0.1
-    )  # fmt: skip
+        round=number,
+        tau=1,
+        at_s=2.0 * number,
+        clients=names,
+        loss=1.0,
+        accuracy=accuracy,
+        compute_s=1.0,
+        transfer_s=0.5,
+        waiting_s=0.1,
+    )
 
 
 def run_failing(kind: type, fails: list[bool], **changes: object) -> FitReport:

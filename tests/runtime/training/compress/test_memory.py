@@ -100,7 +100,7 @@ def test_warm_up_sends_less_and_less() -> None:
     ("num_rounds", "stage"), [(1, 1), (60, 1), (134, 1), (136, 2), (900, 10), (1_000_000, 10)]
 )
 def test_the_warm_up_is_a_share_of_the_job(num_rounds: int, stage: int) -> None:
-    """Four stages of 1/90 of the rounds each, between one and ten rounds, then the final density."""
+    """Four stages of 1/90 of the rounds each, from one to ten rounds, then the final density."""
     for name in ("dgc", "dgc+qsgd8"):
         compressor = find_compressor(name, num_rounds)
         assert isinstance(compressor, DeepGradientCompression)

@@ -141,7 +141,9 @@ def test_a_device_scores_only_for_itself_and_within_limits() -> None:
     ],
     ids=["sound", "other total", "negative", "floats", "one class"],
 )
-def test_the_counts_of_an_edge_must_match_its_scores(counts: list[object], is_taken: bool) -> None:
+def test_the_counts_of_an_edge_must_match_its_scores(
+    counts: list[object], *, is_taken: bool
+) -> None:
     scores = Scores(by_client={"a": (0, 2, 0, 3)})
     taken = unpack_counts(pack([np.array(counts)]), scores, DataSpec(classes=("x", "y")))
     assert list(taken) == (["a"] if is_taken else [])

@@ -47,7 +47,7 @@ def handed_out(cluster: Cluster) -> list[tuple[float, int]]:
 
 
 def check_records(cluster: Cluster, records: tuple[RoundRecord, ...], rounds: int) -> None:
-    """Check that each round has one complete record, in order and with the loss of its own weights."""
+    """Check that each round has one complete record, in order, with its own weights' loss."""
     assert [record.round for record in records] == list(range(1, rounds + 1))
     weights = [weights for name, weights in cluster.trajectory if name == "cloud"]
     assert [record.test_loss for record in records] == pytest.approx(
@@ -112,7 +112,7 @@ def test_only_evaluated_rounds_wait() -> None:
 
 
 def test_no_round_is_begun_beyond_a_target() -> None:
-    """With a target, the next round waits for the evaluation, so the records account for all bytes."""
+    """With a target, the next round waits for the evaluation, so the records count all bytes."""
     cluster = slow_cluster(job(rounds=9, target_accuracy=0.5))
     rounds = handed_out(cluster)
     cluster.start()

@@ -23,8 +23,16 @@ def test_a_round_brings_its_number_its_tau_and_the_loss() -> None:
     job_view.begin(FIRST, 10.0)
     job_view.advance(1, 3)
     expected = JobView(
-        num_rounds=0, tau=4, num_steps=3, since_s=0.5, last_round_s=0.0, loss=2.0, loss_drop=0.0, outstanding_bytes=7, tau_due=True
-    )  # fmt: skip
+        num_rounds=0,
+        tau=4,
+        num_steps=3,
+        since_s=0.5,
+        last_round_s=0.0,
+        loss=2.0,
+        loss_drop=0.0,
+        outstanding_bytes=7,
+        tau_due=True,
+    )
     assert job_view.view(10.5, 7) == expected
     job_view.begin(SECOND, 12.0)
     job_view.advance(1, 4)  # news of a round that is over

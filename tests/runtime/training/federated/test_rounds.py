@@ -1,4 +1,4 @@
-"""Federated and hierarchical training in virtual time, compared with short reference computations."""
+"""Federated and hierarchical training in virtual time, compared with short reference code."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def test_a_client_stops_when_nobody_waits_for_it_any_more() -> None:
 
 
 @pytest.mark.parametrize("on_its_way", [False, True])
-def test_an_update_that_an_edge_took_with_it_is_sent_again(on_its_way: bool) -> None:
+def test_an_update_that_an_edge_took_with_it_is_sent_again(*, on_its_way: bool) -> None:
     """The edge dies before or after it receives the updates, and restarts.
 
     No round has to wait for its deadline.

@@ -107,7 +107,7 @@ def test_everything_inside_a_frozen_module_is_left_out() -> None:
         nn.Linear(3, 1),
     )
     assert flat.count_elements(network) == 9 + 6 + 4
-    network[0].requires_grad_(False)
+    network[0].requires_grad_(requires_grad=False)
     assert flat.count_elements(network) == 4
 
 

@@ -259,7 +259,7 @@ def test_a_false_round_costs_the_other_peers_nothing(num_peers: int, claimed: in
 @pytest.mark.slow
 @pytest.mark.parametrize("has_liar", [False, True])
 @pytest.mark.parametrize("rounds", [10, 30])
-def test_a_job_outlasts_an_outage_of_its_observer(rounds: int, has_liar: bool) -> None:
+def test_a_job_outlasts_an_outage_of_its_observer(rounds: int, *, has_liar: bool) -> None:
     """The peers finish during the outage, or after it."""
     cluster = flat_cluster(gossip_job(3, rounds=rounds, tau=TauSpec(tau=20)))
     if has_liar:

@@ -148,7 +148,7 @@ def test_an_edge_above_all_does_what_a_cloud_would(architecture: str) -> None:
 
 
 def test_raw_data_may_go_no_further_than_the_edge() -> None:
-    """In a centralised job with the edge as the server, examples cross the uplink but not the WAN."""
+    """In a centralised job with the edge as server, examples cross the uplink but not the WAN."""
     given = make_job("centralised", root="edge")
     places = assign_roles(
         given,

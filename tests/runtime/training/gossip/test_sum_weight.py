@@ -35,7 +35,7 @@ def starting_nodes(seed: int = 0) -> list[GossipState]:
 
 
 def test_one_exchange_by_hand() -> None:
-    """With weights 1/2 and 1/2, the receiver ends at (1/2 0 + 1/4 6) / (3/4) = 2 with weight 3/4."""
+    """With both weights 1/2, the receiver ends at (1/2 0 + 1/4 6) / (3/4) = 2 with weight 3/4."""
     sender, receiver = (GossipState(weight=0.5, vector=np.float32([value])) for value in (6.0, 0.0))
     kept, message = send_half(sender)
     mixed = receive(receiver, message)

@@ -43,7 +43,7 @@ def alone(job: FitJob) -> np.ndarray:
 
 @pytest.mark.parametrize("labels_stay", [False, True])
 @pytest.mark.parametrize("cut", [1, 2])
-def test_one_client_learns_as_with_a_whole_network(cut: int, labels_stay: bool) -> None:
+def test_one_client_learns_as_with_a_whole_network(cut: int, *, labels_stay: bool) -> None:
     """Six steps in two rounds, with momentum, batch normalisation, and an exit on each side of the
     first cut.
     """

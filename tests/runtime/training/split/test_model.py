@@ -62,7 +62,7 @@ def test_one_behind_the_other_is_the_network(
 
 
 def test_what_cannot_be_cut_is_refused() -> None:
-    """An invalid cut, a side without trainable weights, shared weights, and an unordered network."""
+    """An invalid cut, a side without trainable weights, shared weights, an unordered network."""
     for cut in (0, 4):
         with pytest.raises(InvalidDecision, match=r"must be in 1\.\.3"):
             split_model(multi_exit(), cut)

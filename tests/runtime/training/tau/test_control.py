@@ -1,4 +1,4 @@
-"""Control of the local steps per round (tau), compared with hand-computed and brute-force results."""
+"""Control of the local steps per round (tau), against hand-computed and brute-force results."""
 
 from __future__ import annotations
 

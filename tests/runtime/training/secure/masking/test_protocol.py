@@ -208,7 +208,7 @@ def test_a_threshold_that_two_groups_could_reach_is_refused(threshold: int) -> N
 
 
 def test_both_sides_agree_on_one_key_per_purpose() -> None:
-    """Public keys of small order are refused, because they would make the shared key predictable."""
+    """Public keys of small order are refused, as they would make the shared key predictable."""
     alice, bob = bytes(range(1, 33)), bytes(range(32))
     assert agree(alice, derive_public_key(bob), b"mask") == agree(
         bob, derive_public_key(alice), b"mask"
