@@ -70,6 +70,14 @@ def fail(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     return start
 
 
+def assert_nearly_equal(found: list[np.ndarray], wanted: list[np.ndarray]) -> None:
+    """Check that tensors have the same types, and the same values up to rounding."""
+    for got, expected in zip(found, wanted, strict=True):
+        assert got.dtype == expected.dtype
+        atol = 1e-2 if expected.dtype.kind == "f" else 1
+        np.testing.assert_allclose(got, expected, rtol=1e-2, atol=atol)
+
+
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
 def test_results_are_those_of_the_cpu(
     provider: str, variant: str, digits_model: Path, reference: Engine, images: np.ndarray
@@ -84,12 +92,8 @@ def test_results_are_those_of_the_cpu(
         batch = engine.run_batch(variant, start, stop, exit, rows)
         for row, in_batch in zip(rows, batch, strict=True):
             wanted = reference.run(variant, start, stop, exit, row)
-            for found in (engine.run(variant, start, stop, exit, row), in_batch):
-                for got, expected in zip(found, wanted, strict=True):
-                    assert got.dtype == expected.dtype
-                    np.testing.assert_allclose(
-                        got, expected, rtol=1e-2, atol=1e-2 if expected.dtype.kind == "f" else 1
-                    )
+            assert_nearly_equal(engine.run(variant, start, stop, exit, row), wanted)
+            assert_nearly_equal(in_batch, wanted)
     assert engine.list_providers() == {variant: (provider,)}
 
 

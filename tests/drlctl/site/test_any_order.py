@@ -238,11 +238,8 @@ class Story:
             in_use = self.site.release_in_use
             self.site.pass_time(step_s)
             self.check_limits()
-            if self.site.folder in self.site.full_disks and self.site.release_in_use != in_use:
-                assert self.is_named("controller", "disk")
-                self.unsaved.add(self.site.release_in_use)
-            if self.site.release_in_use != in_use and self.is_named("controller", "release"):
-                self.withdrawn.add(in_use)
+            if self.site.release_in_use != in_use:
+                self.note_new_release(in_use)
 
             for machine, instance, peers, release in before:
                 dropped = self.dropped.setdefault(instance, set())
@@ -251,6 +248,14 @@ class Story:
                     assert not dropped & machine.peers, "a restore has undone a removal"
                     if ages[machine.release] < ages[release] and release not in self.unsaved:
                         assert release in self.withdrawn, "a restore has undone a release"
+
+    def note_new_release(self, previous: str) -> None:
+        """Note whether the release in use is unsaved, and whether `previous` was withdrawn."""
+        if self.site.folder in self.site.full_disks:
+            assert self.is_named("controller", "disk")
+            self.unsaved.add(self.site.release_in_use)
+        if self.is_named("controller", "release"):
+            self.withdrawn.add(previous)
 
     def is_named(self, machine: str, *kinds: str) -> bool:
         return any(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from pathlib import Path
 
@@ -57,14 +58,11 @@ def test_segments_of_a_tier_are_those_that_decisions_give_it(digits_model: Path)
     given: dict[Tier, set[tuple[int, int, int | None]]] = {
         tier: set(manifest.list_stages()) for tier in TIERS
     }
-    for exit, end in enumerate(manifest.exit_ends):
-        for q in range(end + 1):
-            for p in range(q + 1):
-                one = decision(exit=exit, cuts=(p, q))
-                for tier in TIERS:
-                    start, stop = manifest.get_stage_range(one, tier)
-                    if start < stop:
-                        given[tier].add((start, stop, exit if stop == end else None))
+    for tier, (exit, end) in itertools.product(TIERS, enumerate(manifest.exit_ends)):
+        for cuts in itertools.combinations_with_replacement(range(end + 1), 2):
+            start, stop = manifest.get_stage_range(decision(exit=exit, cuts=cuts), tier)
+            if start < stop:
+                given[tier].add((start, stop, exit if stop == end else None))
 
     for tier in TIERS:
         assert len(manifest.list_segments(tier)) == len(given[tier])

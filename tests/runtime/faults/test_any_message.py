@@ -13,7 +13,7 @@ import pytest
 from drlctl.runtime.core.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.errors import MalformedMessage
-from drlctl.runtime.messages import Offer
+from drlctl.runtime.messages import Message, Offer
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.support.faults.invariants import check_invariants
@@ -57,6 +57,15 @@ class Host:
                 self._waiting.append(instruction)
 
 
+def draw_sender(machine: Machine, message: Message, rng: random.Random) -> tuple[str, bytes]:
+    """A random (source, peer). A device with several edges hears one of them by its address."""
+    source, peer = rng.choice(SENDERS)
+    has_named_edges = EDGES[0].encode() in machine.node.peers.by_name
+    if has_named_edges and (source == "up" or isinstance(message, Offer)):
+        return "up", rng.choice(EDGES).encode()
+    return source, peer
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seed_cases(12, num_short=4))
 def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,11 +92,7 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
                 message, payload = unseal(frames)
             except (MalformedMessage, OverflowError):
                 continue
-            source, peer = rng.choice(SENDERS)
-            if EDGES[0].encode() in machine.node.peers.by_name and (
-                source == "up" or isinstance(message, Offer)
-            ):
-                source, peer = "up", rng.choice(EDGES).encode()
+            source, peer = draw_sender(machine, message, rng)
             reached.add(type(message))
             host.take(
                 Received(

@@ -106,25 +106,15 @@ def random_message(kind: type[Any], rng: random.Random) -> tuple[Message, list[n
 
 
 def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
+    """A random value of this type, for the field `name`."""
     if name in LIKELY and rng.random() < 0.9:
-        likely = LIKELY[name](rng)
-        if name != "job" or isinstance(kind, inspect.StrType):
-            return (
-                likely
-                if name != "client" or isinstance(kind, inspect.IntType)
-                else rng.choice(NAMES)
-            )
-        return _job(rng)
+        return _likely_value(kind, name, rng)
 
     match kind:
         case inspect.StructType(cls=cls):
             return _struct(cls, kind, rng)
         case inspect.UnionType(types=types):
             return _value(rng.choice(types), "", rng)
-        case inspect.LiteralType(values=values):
-            return rng.choice(values)
-        case inspect.EnumType(cls=members):
-            return rng.choice(list(members))
         case inspect.VarTupleType(item_type=item) | inspect.ListType(item_type=item):
             return tuple(_value(item, "", rng) for _ in range(rng.randrange(4)))
         case inspect.TupleType(item_types=items):
@@ -135,23 +125,48 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
             return {_value(key, "", rng): _value(item, "", rng) for _ in range(rng.randrange(3))}
         case inspect.Metadata(type=inner):
             return _value(inner, name, rng)
+    return _scalar(kind, name, rng)
+
+
+def _likely_value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
+    """A value from LIKELY. The fields `job` and `client` have other types in some messages."""
+    likely = LIKELY[name](rng)
+    if name == "job" and not isinstance(kind, inspect.StrType):
+        return _job(rng)
+    if name == "client" and not isinstance(kind, inspect.IntType):
+        return rng.choice(NAMES)
+    return likely
+
+
+def _scalar(kind: inspect.Type, name: str, rng: random.Random) -> Any:
+    """A random value of a type that contains no other types."""
+    match kind:
+        case inspect.LiteralType(values=values):
+            return rng.choice(values)
+        case inspect.EnumType(cls=members):
+            return rng.choice(list(members))
         case inspect.NoneType():
             return None
         case inspect.BoolType():
             return rng.random() < 0.5
-        case inspect.IntType():
-            return rng.choice(WHOLE if rng.random() < 0.3 else WHOLE[:5])
-        case inspect.FloatType():
-            return rng.choice(REAL if rng.random() < 0.3 else REAL[3:7])
-        case inspect.StrType(pattern=str()) if rng.random() < 0.8:
-            return rng.choice(EDGES)
-        case inspect.StrType():
-            return rng.choice(TEXTS)
+        case inspect.IntType() | inspect.FloatType():
+            return _number(kind, rng)
+        case inspect.StrType(pattern=pattern):
+            is_address = pattern is not None and rng.random() < 0.8
+            return rng.choice(EDGES if is_address else TEXTS)
         case inspect.AnyType():
             return rng.choice([None, 1, 0.5, "a", [1], {"a": 1}])
         case inspect.BytesType():
             return rng.randbytes(rng.randrange(40))
     raise AssertionError(f"{name}: no values for {kind}")
+
+
+def _number(kind: inspect.IntType | inspect.FloatType, rng: random.Random) -> float:
+    """Mostly an ordinary number, and sometimes an extreme one."""
+    may_be_extreme = rng.random() < 0.3
+    if isinstance(kind, inspect.IntType):
+        return rng.choice(WHOLE if may_be_extreme else WHOLE[:5])
+    return rng.choice(REAL if may_be_extreme else REAL[3:7])
 
 
 def _struct(cls: type[Any], kind: inspect.StructType, rng: random.Random) -> Any:

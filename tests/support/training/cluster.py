@@ -184,124 +184,146 @@ class Node(Ports):
         return np.asarray(factors @ moved).astype(np.float32)
 
     def _compute(self, task: TrainingTask) -> TrainingResult | None:
-        match task:
-            case Prepare(job=given):
-                self.client, self.folder = (
-                    task.client,
-                    Path(given.folder) / self.name if given.folder else None,
-                )
-                if given.secure_aggregation:
-                    self.cluster.num_starts += 1
-                    self.masker = Masker(
-                        SIZE,
-                        np.random.default_rng([task.client + 1, self.cluster.num_starts]).bytes,
-                    )
-                self.exchange, self.server = (
-                    UpdateCodec(given, SIZE, SIZE, task.client + 1),
-                    Aggregation(given, SIZE, task.role),
-                )
-                num_examples = examples(task.client) if task.client >= 0 else 0
-                prepared = Prepared(
-                    number=task.number, num_parameters=SIZE, num_examples=num_examples
-                )
-                prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
-                if task.role not in {"root", "observer"}:
-                    return prepared
-                prepared = msgspec.structs.replace(
-                    prepared, initial_loss=self.cluster.test_loss(np.zeros(SIZE))
-                )
-                base = BASE if given.clients_need_base else None
-                prepared = msgspec.structs.replace(
-                    prepared, weights=np.zeros(SIZE, dtype=np.float32), base=base
-                )
-                if task.role != "root" or self.folder is None:
-                    return prepared
-                self.server.restore(self.folder)
-                return resume_prepared(prepared, self.folder)
-            case LocalSteps(order=order):
-                assert self.exchange is not None
-                start, *base = unpack(task.weights).tensors
-                self.base_digest = hash_vector(base[0]) if base else self.base_digest
-                if self.cluster.job.clients_need_base and not self.base_digest:
-                    return TrainingResult(error="no base")
-                part = (self.client + order.copy) % self.cluster.job.data.num_clients
-                update = self._update(start, order.tau, part)
-                self.cluster.updates.append((order.round, self.name, update))
-                if self.cluster.job.secure_aggregation:
-                    written = EncodedUpdate(
-                        payload=self.masker.mask(update, order.round, order.sealed)
-                    )
-                else:
-                    written = self.exchange.write(
-                        update, None, number=order.round, sent_round=task.sent_round
-                    )
-                loss = float(np.square(start - optimum(self.client)).sum() / 2)
-                header = UpdateHeader(
-                    client=self.name,
-                    round=order.round,
-                    num_examples=examples(part),
-                    num_local_steps=order.tau,
-                    metrics={"loss": loss},
-                )
-                contribution = Contribution(header=header, parameters=written.parameters)
-                return LocalDone(
-                    contribution=contribution,
-                    payload=written.payload,
-                    compute_s=order.tau * STEP_S,
-                    base_digest=self.base_digest,
-                )
-            case Decode():
-                assert self.exchange is not None
-                decoded = (
-                    read_masked(task, SIZE)
-                    if self.cluster.job.secure_aggregation
-                    else self.exchange.read(task)
-                )
-                self.read.append(decoded)
-                return decoded
-            case Unmask():
-                return self._compute(
-                    msgspec.structs.replace(task.masked, updates=(unmask_mean(task, SIZE),))
-                )
-            case Aggregate():
-                assert self.server is not None
-                assert self.exchange is not None
-                combined = self.server.combine(task, self.folder)
-                self.cluster.trajectory.append((self.name, combined.weights))
-                return Aggregated(weights=combined.weights, epsilon=combined.epsilon)
-            case Encode():
-                return self.exchange.write(
-                    task.weights - task.start, None, number=task.round, sent_round=task.sent_round
-                )
-            case Evaluate():
-                return Evaluated(accuracy=0.5, test_loss=self.cluster.test_loss(task.weights))
-            case AnswerMasking():
-                return MaskingAnswered(message=self.masker.answer(task.message))
-            case GossipSteps():
-                state = task.state
-                for message in task.incoming:
-                    state = receive(state, message)
-                weights = state.vector.copy()
-                for _ in range(task.tau):
-                    weights -= self.cluster.job.local.learning_rate * (
-                        weights - self.cluster.optimum(self.client)
-                    )
-                loss = float(np.square(state.vector - optimum(self.client)).sum() / 2)
-                return GossipDone(
-                    state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S
-                )
-            case Assess():
-                self.cluster.trajectory.append((self.name, compute_consensus(task.states)))
-                self.cluster.mass.append(sum(state.weight for state in task.states))
-                return Evaluated(
-                    accuracy=0.5, consensus_distance=compute_consensus_distance(task.states)
-                )
-            case Save():
-                if self.folder is not None and self.server is not None:
-                    self.server.save(task, self.folder)
-                return TrainingResult()
-            case _:
-                return None
+        """The result of a task; None for a task that has none."""
+        handlers: dict[type, Callable[[Any], TrainingResult | None]] = {
+            Prepare: self._prepare,
+            LocalSteps: self._take_local_steps,
+            Decode: self._decode,
+            Unmask: self._unmask,
+            Aggregate: self._aggregate,
+            Encode: self._encode,
+            Evaluate: self._evaluate,
+            AnswerMasking: self._answer_masking,
+            GossipSteps: self._take_gossip_steps,
+            Assess: self._assess,
+            Save: self._save,
+        }
+        for kind, handler in handlers.items():
+            if isinstance(task, kind):
+                return handler(task)
+        return None
+
+    def _prepare(self, task: Prepare) -> TrainingResult:
+        given = task.job
+        self.client = task.client
+        self.folder = Path(given.folder) / self.name if given.folder else None
+        if given.secure_aggregation:
+            self.cluster.num_starts += 1
+            rng = np.random.default_rng([task.client + 1, self.cluster.num_starts])
+            self.masker = Masker(SIZE, rng.bytes)
+        self.exchange, self.server = (
+            UpdateCodec(given, SIZE, SIZE, task.client + 1),
+            Aggregation(given, SIZE, task.role),
+        )
+
+        prepared = Prepared(
+            number=task.number,
+            num_parameters=SIZE,
+            num_examples=examples(task.client) if task.client >= 0 else 0,
+            base_digest=self.base_digest,
+        )
+        if task.role not in {"root", "observer"}:
+            return prepared
+
+        prepared = replace(
+            prepared,
+            initial_loss=self.cluster.test_loss(np.zeros(SIZE)),
+            weights=np.zeros(SIZE, dtype=np.float32),
+            base=BASE if given.clients_need_base else None,
+        )
+        if task.role != "root" or self.folder is None:
+            return prepared
+
+        self.server.restore(self.folder)
+        return resume_prepared(prepared, self.folder)
+
+    def _take_local_steps(self, task: LocalSteps) -> TrainingResult:
+        assert self.exchange is not None
+        order = task.order
+        start, *base = unpack(task.weights).tensors
+        self.base_digest = hash_vector(base[0]) if base else self.base_digest
+        if self.cluster.job.clients_need_base and not self.base_digest:
+            return TrainingResult(error="no base")
+
+        part = (self.client + order.copy) % self.cluster.job.data.num_clients
+        update = self._update(start, order.tau, part)
+        self.cluster.updates.append((order.round, self.name, update))
+        if self.cluster.job.secure_aggregation:
+            written = EncodedUpdate(payload=self.masker.mask(update, order.round, order.sealed))
+        else:
+            written = self.exchange.write(
+                update, None, number=order.round, sent_round=task.sent_round
+            )
+
+        loss = float(np.square(start - optimum(self.client)).sum() / 2)
+        header = UpdateHeader(
+            client=self.name,
+            round=order.round,
+            num_examples=examples(part),
+            num_local_steps=order.tau,
+            metrics={"loss": loss},
+        )
+        return LocalDone(
+            contribution=Contribution(header=header, parameters=written.parameters),
+            payload=written.payload,
+            compute_s=order.tau * STEP_S,
+            base_digest=self.base_digest,
+        )
+
+    def _decode(self, task: Decode) -> Decoded:
+        assert self.exchange is not None
+        if self.cluster.job.secure_aggregation:
+            decoded = read_masked(task, SIZE)
+        else:
+            decoded = self.exchange.read(task)
+        self.read.append(decoded)
+        return decoded
+
+    def _unmask(self, task: Unmask) -> TrainingResult | None:
+        return self._compute(replace(task.masked, updates=(unmask_mean(task, SIZE),)))
+
+    def _aggregate(self, task: Aggregate) -> Aggregated:
+        assert self.server is not None
+        assert self.exchange is not None
+        combined = self.server.combine(task, self.folder)
+        self.cluster.trajectory.append((self.name, combined.weights))
+        return Aggregated(weights=combined.weights, epsilon=combined.epsilon)
+
+    def _encode(self, task: Encode) -> EncodedUpdate:
+        return self.exchange.write(
+            task.weights - task.start, None, number=task.round, sent_round=task.sent_round
+        )
+
+    def _evaluate(self, task: Evaluate) -> Evaluated:
+        return Evaluated(accuracy=0.5, test_loss=self.cluster.test_loss(task.weights))
+
+    def _answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
+        return MaskingAnswered(message=self.masker.answer(task.message))
+
+    def _take_gossip_steps(self, task: GossipSteps) -> GossipDone:
+        state = task.state
+        for message in task.incoming:
+            state = receive(state, message)
+
+        weights = state.vector.copy()
+        learning_rate = self.cluster.job.local.learning_rate
+        for _ in range(task.tau):
+            weights -= learning_rate * (weights - self.cluster.optimum(self.client))
+
+        loss = float(np.square(state.vector - optimum(self.client)).sum() / 2)
+        return GossipDone(
+            state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S
+        )
+
+    def _assess(self, task: Assess) -> Evaluated:
+        self.cluster.trajectory.append((self.name, compute_consensus(task.states)))
+        self.cluster.mass.append(sum(state.weight for state in task.states))
+        return Evaluated(accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
+
+    def _save(self, task: Save) -> TrainingResult:
+        if self.folder is not None and self.server is not None:
+            self.server.save(task, self.folder)
+        return TrainingResult()
 
 
 class Cluster:
@@ -439,7 +461,7 @@ class Cluster:
         self.at(self.now_s + self.link_s(source, target, frames), arrive)
 
     def perform(self, node: Node, instructions: list[Instruction]) -> None:
-        """Execute a node's instruction."""
+        """Execute a node's instructions."""
         for instruction in instructions:
             match instruction:
                 case Send(target="up"):

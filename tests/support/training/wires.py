@@ -159,17 +159,7 @@ class Wires:
                 continue
             if (report := self.report()).phase in {"done", "failed"}:
                 return report
-
-            due_s = min(node.part.next_tick_at_s for node in self._nodes.values())
-            self.at_s = max(self.at_s, due_s) + 1e-3
-            for node in self._nodes.values():
-                if self.job.data.is_own:  # as a session does, or else the node would leave the job
-                    self.hand(
-                        node.name,
-                        SESSION,
-                        FitQuery(request_id=8, job=self.job.name, since_round=self.job.rounds),
-                    )
-                self._perform(node, node.part.tick(self.at_s))
+            self._advance_clock()
         raise AssertionError(f"the job is not over after {max_steps} messages: {self.report()}")
 
     def close(self) -> None:
@@ -178,6 +168,16 @@ class Wires:
             node.worker.close()
 
     # ------------------------------------------------------------ details
+
+    def _advance_clock(self) -> None:
+        """Move the clock just past the earliest timer, and let every node tick."""
+        due_s = min(node.part.next_tick_at_s for node in self._nodes.values())
+        self.at_s = max(self.at_s, due_s) + 1e-3
+        for node in self._nodes.values():
+            if self.job.data.is_own:  # as a session does, or else the node would leave the job
+                query = FitQuery(request_id=8, job=self.job.name, since_round=self.job.rounds)
+                self.hand(node.name, SESSION, query)
+            self._perform(node, node.part.tick(self.at_s))
 
     def _boot(self, node: _Node) -> None:
         node.upstream = Connection(period_s=1.0, timeout_s=1e9) if node.upstream_name else None
@@ -205,20 +205,16 @@ class Wires:
 
     def _deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         message = unseal(frames)[0]
-        if (upstream := self._nodes[source].upstream) and self._nodes[
-            source
-        ].upstream_name == target:
+        sender = self._nodes[source]
+        goes_upstream = sender.upstream_name == target
+        if sender.upstream and goes_upstream:
             # As its Ack or a lost connection would.
-            upstream.forget(getattr(message, "request_id", -1))
+            sender.upstream.forget(getattr(message, "request_id", -1))
 
         message = unwrap(message)
         for _ in range(self.fate(source, target, message)):
             self.delivered.append((source, target, message))
-            self._receive(
-                target,
-                b"" if self._nodes[source].upstream_name != target else source.encode(),
-                frames,
-            )
+            self._receive(target, source.encode() if goes_upstream else b"", frames)
 
     def _receive(self, name: str, peer: bytes, frames: list[bytes]) -> None:
         message, payload = unseal(list(frames))
