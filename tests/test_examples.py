@@ -15,7 +15,7 @@ from PIL import Image
 
 import drlctl
 from drlctl.runtime.models.datasets.arrays import read_arrays
-from tests.support.docs import ROOT, TIMEOUT_S, run_example
+from tests.support.docs import EXAMPLE_TIMEOUT_S, ROOT, run_example
 from tests.support.live.processes import up
 from tests.support.models.dataset_writers import write_cifar, write_idx
 
@@ -168,7 +168,7 @@ def test_own_strategy(tmp_path: Path) -> None:
     subprocess.run(
         [sys.executable, "-m", "drlctl", "fit", "calm", *options],
         cwd=tmp_path,
-        timeout=TIMEOUT_S,
+        timeout=EXAMPLE_TIMEOUT_S,
         check=True,
     )
     assert "own_strategy.py:Cyclic@" in (tmp_path / "runs/own/summary.json").read_text()

@@ -47,7 +47,7 @@ from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller
 from tests.support.core.machines import tiny_manifest
-from tests.support.live.node_thread import config, serving
+from tests.support.live.node_thread import one_model_config, serving
 from tests.support.live.processes import RESPONSE_LIMIT_S, asker, daemon, until
 from tests.support.policies.bundles import make_bundle
 
@@ -178,7 +178,7 @@ def test_a_device_with_a_refused_edge_and_controller_answers_alone(digits_model:
         with (
             # Its folder stands for the release of its last start.
             patch.object(ReleaseLoader, "first", return_value=None),
-            serving(config(digits_model, upstream=edge, controller=controller)) as node,
+            serving(one_model_config(digits_model, upstream=edge, controller=controller)) as node,
             Context() as context,
             Session(context, node.address) as session,
         ):

@@ -27,13 +27,7 @@ from drlctl.site.site_config import read_site_scenario
 from drlctl.workflows.modelling.building import add_model
 from tests.support.experiments.camera import draw_frames, write_detector
 from tests.support.live.cli import RunHere, run_here  # noqa: F401
-from tests.support.models.adapted import (
-    BODY,
-    HALF_BLIND,
-    SIGNATURE,
-    add,
-    colours,
-)
+from tests.support.models.adapted import BODY, HALF_BLIND, SIGNATURE, add_from_text, colours
 from tests.support.models.onnx_files import EYE, PLAIN, write
 
 PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
@@ -173,7 +167,7 @@ def test_inference(run: Run) -> None:
 def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     images = colours(tmp_path)
-    add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
+    add_from_text(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
     add_model(
         str(large),

@@ -36,7 +36,7 @@ from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.support.envs.jobs import with_job
 from tests.support.envs.simulated_job import JOB
-from tests.support.models.adapted import BODY, SIGNATURE, add, colours
+from tests.support.models.adapted import BODY, SIGNATURE, add_from_text, colours
 from tests.support.models.onnx_files import EYE
 from tests.support.models.pretrained import FACTORY, pretrained
 
@@ -244,7 +244,7 @@ def test_goals(run: Run, tiny_scenarios: object, monkeypatch: pytest.MonkeyPatch
 
 def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-    add(tmp_path, "net", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE[::-1])
+    add_from_text(tmp_path, "net", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE[::-1])
     assert "fp32" in run("int8_accuracy net colours")
 
 

@@ -10,13 +10,13 @@ import pytest
 from drlctl.agents.learned.bundle import save_bundle
 from tests.support.live.browser import browser
 from tests.support.live.cli import run_here
-from tests.support.live.own_models import host
+from tests.support.live.own_models import empty_host
 from tests.support.live.processes import Asker, DaemonProcess, asker, daemon
 from tests.support.live.raw_http import certificate
 from tests.support.models.versions import versions
 from tests.support.policies.bundles import make_bundle
 
-__all__ = ["browser", "certificate", "host", "run_here", "versions"]
+__all__ = ["browser", "certificate", "empty_host", "run_here", "versions"]
 """Fixtures from tests/support."""
 
 

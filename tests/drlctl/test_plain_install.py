@@ -15,13 +15,7 @@ from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.errors import MissingExtra
 from tests.support.live.processes import ENVIRONMENT, run_cli, up
 from tests.support.live.sites import environment, free_address, running
-from tests.support.models.adapted import (
-    BODY,
-    HALF_BLIND,
-    SIGNATURE,
-    add,
-    colours,
-)
+from tests.support.models.adapted import BODY, HALF_BLIND, SIGNATURE, add_from_text, colours
 from tests.support.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 SITE = """
@@ -133,7 +127,7 @@ def test_another_model_is_served_as_a_variant(
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     images = colours(tmp_path)
-    add(
+    add_from_text(
         tmp_path,
         "coarse",
         f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}",

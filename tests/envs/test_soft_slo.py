@@ -24,12 +24,7 @@ from drlctl.experiments.running.rollout import PlayedEpisode
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Ended, Outcome
 from drlctl.site.site_config import apply_settings, check_change
-from tests.support.envs.event_driven import (
-    DEVICE_ONLY,
-    EDGE_ONLY,
-    SEED,
-    without_overheads,
-)
+from tests.support.envs.event_driven import DEVICE_ONLY, EDGE_ONLY, SEED, without_overheads
 from tests.support.envs.profiles import make_profile
 
 PROFILE = without_overheads(make_profile())

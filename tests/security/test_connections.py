@@ -20,7 +20,7 @@ from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.transport.discovery import Announcer
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
-from tests.support.core.devices import answered
+from tests.support.core.devices import answered_clients
 from tests.support.core.machines import LOGITS, computed, make_node, runs, work
 from tests.support.live.forwarder import Forwarder, delivered
 from tests.support.live.keys import allow
@@ -133,7 +133,9 @@ def test_a_device_gets_no_reply_of_another_by_using_its_request_id() -> None:
     edge = make_node("edge")
     (run,) = runs(edge.handle(work(1, 1.0, (0, 3), 0, peer=b"honest")))
     edge.handle(work(1, 1.0, (0, 3), 0, peer=b"thief"))
-    assert answered(edge.handle(computed(run.request_id, 1.0, 1.1, [LOGITS]))) == [b"honest"]
+    assert answered_clients(edge.handle(computed(run.request_id, 1.0, 1.1, [LOGITS]))) == [
+        b"honest"
+    ]
 
 
 def test_a_node_sends_no_heartbeats_that_could_abort_libzmq() -> None:

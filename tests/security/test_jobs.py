@@ -20,7 +20,7 @@ from drlctl.site.machine import NodeOptions
 from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 from tests.support.site.machines import make_machine
 from tests.support.training.cluster import flat_cluster, job, optimum
-from tests.support.training.invitations import JOB, hand, invitation, participant
+from tests.support.training.invitations import JOB, deliver, invitation, participant
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_a_signature_is_valid_within_five_minutes(
 ) -> None:
     monkeypatch.setattr("time.time", lambda: 1000.0)
     device = participant(tmp_path)
-    hand(device, invitation(age_s=age_s))
+    deliver(device, invitation(age_s=age_s))
     assert bool(device.job) == is_valid
 
 
@@ -60,7 +60,7 @@ def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(
     device = participant(tmp_path)
     last = invitation()
     for now_s in (0, 300, 301, 600, 601, 602):
-        hand(device, last, now_s)
+        deliver(device, last, now_s)
         device.tick(now_s)
         assert bool(device.job) == (now_s <= 600)
 

@@ -24,15 +24,8 @@ from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.sockets import Context
 from drlctl.runtime.transport.tcp import Traffic
-from tests.support.docs import read_units
-from tests.support.live.raw_http import (
-    TOKEN,
-    Healthy,
-    code_of,
-    connect,
-    make_request,
-    read_all,
-)
+from tests.support.docs import read_security_units
+from tests.support.live.raw_http import TOKEN, Healthy, code_of, connect, make_request, read_all
 
 
 def mib(num_bytes: int) -> str:
@@ -69,7 +62,7 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
         f"and {MAX_NOTES:,} other lines",
         f"every {1000 * guard.CHECK_S:g} ms, and every {1000 * guard.TRUSTED_CHECK_S:g} ms",
     ]
-    page = " ".join(read_units())
+    page = " ".join(read_security_units())
     assert [phrase for phrase in phrases if phrase not in page] == []
 
 

@@ -29,8 +29,8 @@ from drlctl.site.machine import ensure_own_key, read_machine
 from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import decode_token, encode_token, to_sign
-from tests.support.live.sites import run
-from tests.support.site.joining import TOKEN, Site, reason
+from tests.support.live.sites import invoke_cli
+from tests.support.site.joining import TOKEN, Site, refusal_message
 from tests.support.site.machines import make_machine
 from tests.support.site.virtual_site import VirtualSite
 
@@ -89,7 +89,7 @@ def test_an_expired_token_hears_why_for_a_week(tmp_path: Path) -> None:
     old = site.token(valid_s=-3600 - WEEK_S)
     site.token()  # old tokens are forgotten when a new one is made
     assert Keyring(tmp_path / "keys").find_holder(recent.key.curve_public)
-    assert "expired at" in reason(site.join(recent, "pi"))
+    assert "expired at" in refusal_message(site.join(recent, "pi"))
     assert Keyring(tmp_path / "keys").find_holder(old.key.curve_public) is None
 
 
@@ -98,11 +98,11 @@ def test_the_commands_revoke_a_token_and_show_who_has_used_it(tmp_path: Path) ->
     token = site.token(uses=3)
     site.join(token, "pi")
     site.join(token, "thief")
-    assert run("token", "revoke", encode_token(token), "--site", tmp_path).exit_code == 0
-    assert "was revoked" in reason(site.join(token, "third"))
+    assert invoke_cli("token", "revoke", encode_token(token), "--site", tmp_path).exit_code == 0
+    assert "was revoked" in refusal_message(site.join(token, "third"))
     assert [
         row["used_by"]
-        for row in json.loads(run("token", "list", "--site", tmp_path, "--json").stdout)
+        for row in json.loads(invoke_cli("token", "list", "--site", tmp_path, "--json").stdout)
     ] == ["pi, thief"]
 
 
@@ -142,7 +142,7 @@ def test_no_member_admits_anybody(site: VirtualSite, kind: MemberKind) -> None:
     query = JoinQuery(
         request_id=1, name="friend", key=friend.public, proof=friend.sign(to_sign(key.public))
     )
-    assert "does not know this token" in reason(site.ask(key, query))
+    assert "does not know this token" in refusal_message(site.ask(key, query))
     assert not site.admits(friend)
 
 
@@ -193,7 +193,7 @@ def test_remove_names_an_absent_machine_which_hears_of_it_later(
     box = site.machines["box"]
     box.has_link = False
     box.disconnect()
-    assert "NOT CONFIRMED by box" in run("remove", "pi", "--site", site.folder).stderr
+    assert "NOT CONFIRMED by box" in invoke_cli("remove", "pi", "--site", site.folder).stderr
     assert box.peers == {"pi"}
     box.has_link = True
     site.pass_time(1)
@@ -223,12 +223,12 @@ def test_join_takes_its_token_from_the_environment_and_gives_up_its_data(
     monkeypatch.setattr("drlctl.operate.joined_node.run_machine", Mock(return_value=0))
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     monkeypatch.setenv("DRLCTL_TOKEN", encode_token(TOKEN))
-    joined = run("join", "--folder", tmp_path, "--data", f"stock={tmp_path}")
+    joined = invoke_cli("join", "--folder", tmp_path, "--data", f"stock={tmp_path}")
     assert joined.exit_code == 0, joined.stderr
     assert TOKEN in join.call_args.args
     assert "stock" in make_node_config(tmp_path, read_machine(tmp_path)).training.data
     monkeypatch.delenv("DRLCTL_TOKEN")
-    assert run("join", "--folder", tmp_path, "--data", "").exit_code == 0
+    assert invoke_cli("join", "--folder", tmp_path, "--data", "").exit_code == 0
     assert make_node_config(tmp_path, read_machine(tmp_path)).training.data == {}
 
 

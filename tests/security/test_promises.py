@@ -7,7 +7,7 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-from tests.support.docs import ROOT, read_units
+from tests.support.docs import ROOT, read_security_units
 
 PROMISES: dict[str, list[str]] = tomllib.loads(
     Path(__file__).with_name("promises.toml").read_text()
@@ -24,11 +24,13 @@ def exists(test: str) -> bool:
 
 
 def test_each_unit_has_one_entry() -> None:
-    assert [unit for unit in read_units() if sum(map(unit.startswith, PROMISES)) != 1] == []
+    assert [
+        unit for unit in read_security_units() if sum(map(unit.startswith, PROMISES)) != 1
+    ] == []
 
 
 def test_each_entry_has_one_unit() -> None:
-    units = read_units()
+    units = read_security_units()
     assert [words for words in PROMISES if sum(unit.startswith(words) for unit in units) != 1] == []
 
 

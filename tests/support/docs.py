@@ -10,11 +10,13 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+EXAMPLE_TIMEOUT_S = 110
 
 
-def read_units() -> list[str]:
-    """The sentences, table rows and code blocks of the page, without headings, stars and the
-    targets of links.
+def read_security_units() -> list[str]:
+    """The sentences, table rows and code blocks of the security page.
+
+    Headings, stars and the targets of links are left out.
     """
     text = (
         (ROOT / "docs" / "reference" / "security.md")
@@ -30,11 +32,8 @@ def read_units() -> list[str]:
     return list(filter(None, units))
 
 
-TIMEOUT_S = 110
-
-
 def run_example(name: str, *arguments: str) -> str:
-    """What the script prints."""
+    """Run a script of examples/, and return what it prints."""
     command = [sys.executable, str(ROOT / "examples" / f"{name}.py"), *arguments]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
     with tempfile.TemporaryDirectory() as folder:
@@ -43,7 +42,7 @@ def run_example(name: str, *arguments: str) -> str:
             cwd=folder,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
+            timeout=EXAMPLE_TIMEOUT_S,
             env=environment,
             check=False,
         )

@@ -13,11 +13,11 @@ from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.messages import Decision
-from tests.support.envs.predictions import MODEL
+from tests.support.envs.predictions import COST_MODEL
 from tests.support.envs.profiles import make_observation
 
-END = MODEL.exit_ends[2]
-PREDICTOR = Predictor(MODEL)
+END = COST_MODEL.exit_ends[2]
+PREDICTOR = Predictor(COST_MODEL)
 BUSY = {"mean_gap_s": 0.1, "edge_num_own": 2, "uplink_rate_bytes_per_s": 1e6}
 
 
@@ -37,7 +37,7 @@ def test_the_device_computes_no_more_than_for_the_highest_throughput(
     changes: dict[str, float], cuts: list[int]
 ) -> None:
     """The bottlenecks are the link with 0.14 s, and the device with 0.2 and 0.4 s."""
-    model = MODEL.restrict(
+    model = COST_MODEL.restrict(
         [
             Decision(model="digits-cnn", variant="fp32", cuts=(cut, END), exit=2)
             for cut in (1, 2, END)
@@ -61,7 +61,7 @@ def test_the_device_computes_no_more_than_for_the_highest_throughput(
 
 def is_kept_by_pruning(cuts: tuple[int, int], **state: float) -> bool:
     raw = RawState.from_observation(make_observation(**state))
-    action = MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2))
+    action = COST_MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2))
     return bool(Pruning(PREDICTOR).find_unpruned(raw, PREDICTOR.run(raw))[action, 0])
 
 
@@ -111,10 +111,12 @@ def test_a_dearer_encoding_is_allowed_only_if_the_link_is_the_bottleneck(
 
 def test_the_action_mask_has_no_detour_but_leaves_late_decisions_to_the_agent() -> None:
     mask = (
-        Encoder(MODEL).encode_one(make_observation(device__backlog_s=10.0, deadline_s=5.0)).mask[0]
+        Encoder(COST_MODEL)
+        .encode_one(make_observation(device__backlog_s=10.0, deadline_s=5.0))
+        .mask[0]
     )
     local, detour = (
-        MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(cut, END), exit=2))
+        COST_MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(cut, END), exit=2))
         for cut in (END, 1)
     )
     assert (mask[local], mask[detour]) == (True, False)

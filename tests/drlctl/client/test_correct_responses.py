@@ -16,7 +16,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.support.live.cli import RunHere
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import node
+from tests.support.live.own_models import node_config
 from tests.support.live.waiting import wait_for_all_tiers
 from tests.support.models.detectors import write_detector
 from tests.support.models.onnx_files import COLOURS, EYE, arrays, paint, write
@@ -37,9 +37,9 @@ def served(
     added = json.loads(done.stdout)
     directory, end = Path(added["directory"]), added["exit_ends"][-1]
     with (
-        serving(node("cloud", directory)) as cloud,
-        serving(node("edge", directory, cloud.address)) as edge,
-        serving(node("device", directory, edge.address)) as device,
+        serving(node_config("cloud", directory)) as cloud,
+        serving(node_config("edge", directory, cloud.address)) as edge,
+        serving(node_config("device", directory, edge.address)) as device,
         Client(device.address) as client,
     ):
         with Context() as context, Session(context, device.address) as session:

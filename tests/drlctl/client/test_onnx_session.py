@@ -32,7 +32,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.support.live.cli import RunHere
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import node
+from tests.support.live.own_models import node_config
 from tests.support.live.processes import until
 from tests.support.live.waiting import wait_for_all_tiers
 from tests.support.models.onnx_files import write
@@ -133,10 +133,10 @@ def serve(
         assert done.returncode == 0, done.stderr
 
         directory = Path(json.loads(done.stdout)["directory"])
-        cloud = harness.servers.enter_context(serving(node("cloud", directory)))
-        edge = harness.servers.enter_context(serving(node("edge", directory, cloud.address)))
+        cloud = harness.servers.enter_context(serving(node_config("cloud", directory)))
+        edge = harness.servers.enter_context(serving(node_config("edge", directory, cloud.address)))
         address = harness.device.enter_context(
-            serving(node("device", directory, edge.address))
+            serving(node_config("device", directory, edge.address))
         ).address
         with Context() as context, Session(context, address) as device:
             wait_for_all_tiers(device)

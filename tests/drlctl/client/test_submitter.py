@@ -31,12 +31,10 @@ from drlctl.runtime.node.launch import launch_node
 from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
 from tests.support.live.node_thread import serving
-
-# `host` is a fixture.
-from tests.support.live.own_models import CLASSES, INPUTS, LABELS, add, node
+from tests.support.live.own_models import CLASSES, INPUTS, LABELS, add_net, node_config
 from tests.support.live.processes import until, use_home
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.usefixtures("empty_host")]
 
 LIMIT_S = 30.0
 NAMES = [CLASSES[label] for label in LABELS]
@@ -46,7 +44,7 @@ SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 @pytest.fixture
 def device() -> Iterator[str]:
     """The address of a device with the model `net`."""
-    with serving(node("device", add())) as running:
+    with serving(node_config("device", add_net())) as running:
         yield running.address
 
 
@@ -108,7 +106,9 @@ def test_model_stream_tenant_and_privacy_limit_reach_the_device(digits_model: Pa
         )
     )
     config = replace(
-        node("device", digits_model), model_dirs=(str(digits_model), str(add())), topology=topology
+        node_config("device", digits_model),
+        model_dirs=(str(digits_model), str(add_net())),
+        topology=topology,
     )
     with serving(config) as device, drlctl.Client(device.address) as client:
         frames = [
@@ -177,16 +177,16 @@ def stand_for_machine(address: str) -> contextlib.AbstractContextManager[None]:
 
 def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) -> None:
     """It was made before the system ran, and its request waits while no device runs."""
-    old, new = add(), add((1, 2, 0))
+    old, new = add_net(), add_net((1, 2, 0))
     with use_home(tmp_path), drlctl.Client() as client, ThreadPoolExecutor(1) as thread:
         with pytest.raises(drlctl.PeerLost, match="no system is running"):
             client.infer(INPUTS[0])
-        with serving(node("device", old)) as device, stand_for_machine(device.address):
+        with serving(node_config("device", old)) as device, stand_for_machine(device.address):
             first = client.infer(INPUTS[0], deadline_s=LIMIT_S)
         with pytest.raises(drlctl.PeerLost):
             client.infer(INPUTS[0], deadline_s=0.05)
         waiting = thread.submit(client.infer, INPUTS[1], deadline_s=LIMIT_S)
-        with serving(node("device", new)) as device, stand_for_machine(device.address):
+        with serving(node_config("device", new)) as device, stand_for_machine(device.address):
             second = waiting.result()
 
     assert [(one.prediction, one.version) for one in (first, second)] == [
@@ -202,7 +202,7 @@ def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> 
         if os.uname().sysname == "Linux"
         else f"ipc://{tmp_path}/device"
     )
-    process = launch_node(replace(node("device", add()), listen=address), tmp_path)
+    process = launch_node(replace(node_config("device", add_net()), listen=address), tmp_path)
     try:
         with drlctl.Client(address) as client, ThreadPoolExecutor(1) as thread:
             client.infer(INPUTS[0], deadline_s=LIMIT_S)

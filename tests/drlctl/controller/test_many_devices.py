@@ -20,19 +20,14 @@ from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
-from drlctl.runtime.messages import (
-    DeviceReport,
-    NodeReport,
-    Outcome,
-    ReleaseView,
-)
+from drlctl.runtime.messages import DeviceReport, NodeReport, Outcome, ReleaseView
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.support.policies.harness import device_of, heuristic_bundle, released, supervised
-from tests.support.site.supervision import EMPTY, OWN
+from tests.support.site.supervision import CONTROLLER_REPORT, EMPTY_REPORT
 
-BUSY = replace(EMPTY, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
+BUSY = replace(EMPTY_REPORT, ended=(summarise_outcome(1, Outcome(request_id=1, status="ok")),))
 
 
 def hear(supervisor: Supervisor, numbers: range, report: DeviceReport, at_s: float) -> None:
@@ -62,7 +57,9 @@ def test_status_and_page_have_totals_and_the_devices_in_most_trouble() -> None:
         harness.run(6)
 
     screen = io.StringIO()
-    print_status(build_status({"controller": add_devices(OWN, supervisor, now_s)}), screen)
+    print_status(
+        build_status({"controller": add_devices(CONTROLLER_REPORT, supervisor, now_s)}), screen
+    )
     assert len(screen.getvalue().splitlines()) < 50
     for text in (
         "follows 302 devices",
@@ -82,11 +79,13 @@ def test_a_device_without_room_is_in_the_log_and_the_status(
     monkeypatch.setattr("drlctl.controller.supervisor.MAX_DEVICES", 2)
     metrics = Metrics(lambda: True)
     supervisor = Supervisor(released(heuristic_bundle()), metrics)
-    hear(supervisor, range(5), EMPTY, 0.0)
+    hear(supervisor, range(5), EMPTY_REPORT, 0.0)
     for at_s in (0.0, 1.0):
         supervisor.tell_problems(at_s)
     assert caplog.text.count("problem detected") == 1
-    (problem,) = build_status({"controller": add_devices(OWN, supervisor, 1.0)}).problems
+    (problem,) = build_status(
+        {"controller": add_devices(CONTROLLER_REPORT, supervisor, 1.0)}
+    ).problems
     assert problem.startswith(NOT_FOLLOWED)
     assert not supervisor.find_problems(TOLD_S)
 

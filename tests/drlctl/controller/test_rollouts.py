@@ -33,12 +33,12 @@ from tests.support.policies.harness import (
     released,
     true_model,
 )
-from tests.support.site.supervision import hear, number_of, started, version
+from tests.support.site.supervision import hear, number_of, release_of_version, start_supervisor
 
 
 def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> None:
-    old, new = version("old"), version("new")
-    supervisor = started(old)
+    old, new = release_of_version("old"), release_of_version("new")
+    supervisor = start_supervisor(old)
     hear(supervisor, 0.0, edge=old, a=old, b=old, c=old)
     supervisor.offer(new, "direct")
     for at_s in (1.0, 1000.0):
@@ -52,7 +52,7 @@ def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> N
 
 
 def test_a_controller_that_has_just_started_waits_until_its_nodes_can_have_connected() -> None:
-    old, new = version("old"), version("new")
+    old, new = release_of_version("old"), release_of_version("new")
     supervisor = Supervisor(old, Metrics(lambda: True))
     supervisor.offer(new, "direct")
     hear(supervisor, 0.0, a=new)
@@ -62,8 +62,8 @@ def test_a_controller_that_has_just_started_waits_until_its_nodes_can_have_conne
 
 
 def test_each_rollback_goes_back_one_release_and_no_node_holds_it_up() -> None:
-    first, second, third = map(version, "abc")
-    supervisor = started(first)
+    first, second, third = map(release_of_version, "abc")
+    supervisor = start_supervisor(first)
     for loaded in (second, third):
         supervisor.offer(loaded, "direct")
         hear(supervisor, 0.0, edge=loaded)
@@ -79,8 +79,8 @@ def test_each_rollback_goes_back_one_release_and_no_node_holds_it_up() -> None:
 
 
 def test_an_order_withdraws_a_candidate() -> None:
-    old, new = version("2020"), version("2021")
-    supervisor = started(old)
+    old, new = release_of_version("2020"), release_of_version("2021")
+    supervisor = start_supervisor(old)
     supervisor.offer(new)
     supervisor.offer(old, "back")
     assert (supervisor.loaded, supervisor.make_rollout().candidate) == (old, None)
@@ -88,8 +88,8 @@ def test_an_order_withdraws_a_candidate() -> None:
 
 
 def test_a_canary_names_the_devices_whose_requests_it_waits_for() -> None:
-    supervisor = started(version("old"))
-    supervisor.offer(new := version("new"))
+    supervisor = start_supervisor(release_of_version("old"))
+    supervisor.offer(new := release_of_version("new"))
     for at_s in (0.0, 9.0):
         hear(supervisor, at_s, camera=new)
     assert supervisor.view.news.endswith(
@@ -102,8 +102,8 @@ def test_a_canary_names_the_devices_whose_requests_it_waits_for() -> None:
 def test_a_canary_ends_although_the_controller_restarts_again_and_again(
     joules: float, result: str
 ) -> None:
-    old, new = version("old"), version("new")
-    supervisor = started(old)
+    old, new = release_of_version("old"), release_of_version("new")
+    supervisor = start_supervisor(old)
     harness = device_of(supervisor, b"first")
     harness.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
@@ -138,7 +138,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
         return released(heuristic_bundle(model, made_at=name), version=name)
 
     new = erring("new", 0.5)
-    supervisor = started(erring("old", old_error))
+    supervisor = start_supervisor(erring("old", old_error))
     harness = device_of(supervisor, b"first")
     harness.hidden_joules = lambda origin: joules * (origin.digest == digest_of(new))
     supervisor.offer(new)
@@ -149,7 +149,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
 
 
 def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_canary() -> None:
-    supervisor = started(old := version("old"))
+    supervisor = start_supervisor(old := release_of_version("old"))
     hear(supervisor, 0.0, camera=old)
     supervisor.offer(released(heuristic_bundle(), "old", policy_spec="own:Rule"), "direct")
     view = ReleaseView(
@@ -189,7 +189,7 @@ def test_an_order_is_taken_up_only_once(tmp_path: Path, monkeypatch: pytest.Monk
     loader = Mock()
     monkeypatch.setattr("drlctl.controller.release_keeper.JobThread", lambda *_: loader)
     with closing(ReleaseSource(make_site(tmp_path, 1))) as source:
-        keeper = ReleaseKeeper(source, started(source.first), lambda: None)
+        keeper = ReleaseKeeper(source, start_supervisor(source.first), lambda: None)
         keeper.check()
         assert loader.submit.call_count == 0, "the controller has started with the ordered release"
         source.folder.order(1, "direct")

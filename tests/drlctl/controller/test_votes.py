@@ -14,15 +14,8 @@ from hypothesis import strategies as st
 from scipy import stats
 
 from drlctl.controller.canary import GATHER_S, Canary, CanaryState, find_majority, is_candidates
-from drlctl.controller.votes import (
-    NUM_PAIRS,
-    T_999,
-    Totals,
-    TurnPair,
-    Vote,
-    compute_vote,
-)
-from tests.support.site.fleet import MISS_COST, Device, Honest, idle, run
+from drlctl.controller.votes import NUM_PAIRS, T_999, Totals, TurnPair, Vote, compute_vote
+from tests.support.site.fleet import MISS_COST, Device, HonestDevice, idle, run_canary
 
 
 @pytest.mark.parametrize(
@@ -49,7 +42,8 @@ def test_the_vote_of_a_device(costs: list[float], *, is_for: bool | None) -> Non
 @pytest.mark.parametrize(("spread", "num_seeds"), [(0.3, 60), (0.8, 20)])
 def test_a_policy_that_is_a_fifth_dearer_is_always_withdrawn(spread: float, num_seeds: int) -> None:
     assert {
-        run([Honest(factor=1.2, spread=spread)], seed)[0].result for seed in range(num_seeds)
+        run_canary([HonestDevice(factor=1.2, spread=spread)], seed)[0].result
+        for seed in range(num_seeds)
     } == {"rolled_back"}
 
 
@@ -58,16 +52,18 @@ def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(
     factor: float, result: str
 ) -> None:
     models = [
-        Honest(factor=0.5, model="costly"),
-        Honest(5.0, factor, model="cheap", usual_cost=0.01),
+        HonestDevice(factor=0.5, model="costly"),
+        HonestDevice(5.0, factor, model="cheap", usual_cost=0.01),
     ]
-    assert run([lambda *arguments: [model(*arguments) for model in models]])[0].result == result
+    assert (
+        run_canary([lambda *arguments: [model(*arguments) for model in models]])[0].result == result
+    )
 
 
 @pytest.mark.parametrize(("factor", "result"), [(1.0, "accepted"), (1.5, "rolled_back")])
 def test_a_canary_with_one_request_a_second_ends_in_minutes(factor: float, result: str) -> None:
     for seed in range(5):
-        verdict, at_s = run([Honest(1.0, factor, spread=0.6)], seed)
+        verdict, at_s = run_canary([HonestDevice(1.0, factor, spread=0.6)], seed)
         assert verdict.result == result
         assert at_s < 420
 
@@ -111,8 +107,8 @@ def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, *, result: bo
 @pytest.mark.slow
 def test_a_release_that_is_as_good_is_rarely_withdrawn_and_has_a_quarter_of_the_requests() -> None:
     """One request in a hundred misses its deadline, and costs as much as 13 others."""
-    devices = [Honest(failing=(0.01, 0.01)) for _ in range(50)]
-    results = [run([device], seed)[0].result for seed, device in enumerate(devices)]
+    devices = [HonestDevice(failing=(0.01, 0.01)) for _ in range(50)]
+    results = [run_canary([device], seed)[0].result for seed, device in enumerate(devices)]
     assert results.count("rolled_back") <= 1
     assert statistics.fmean(
         device.num_tried / device.num_requests for device in devices
@@ -127,15 +123,15 @@ def test_a_grossly_bad_candidate_gets_few_requests(
     factor: float, failing: float, reason: str
 ) -> None:
     for seed in range(10):
-        device = Honest(factor=factor, failing=(0.0, failing))
-        verdict, _ = run([device], seed)
+        device = HonestDevice(factor=factor, failing=(0.0, failing))
+        verdict, _ = run_canary([device], seed)
         assert verdict.result == "rolled_back"
         assert reason in verdict.reason
         assert device.num_tried <= 25
 
 
 def test_a_cheaper_release_is_withdrawn_if_more_requests_fail() -> None:
-    verdict, _ = run([Honest(factor=0.2, failing=(0.0, 0.05))])
+    verdict, _ = run_canary([HonestDevice(factor=0.2, failing=(0.0, 0.05))])
     assert verdict.result == "rolled_back"
     assert "of its requests fail, against 0.0%" in verdict.reason
 
@@ -144,7 +140,10 @@ def test_a_cheaper_release_is_withdrawn_if_more_requests_fail() -> None:
 @pytest.mark.parametrize("length_s", [1.0, 10.0])
 def test_an_outage_is_not_blamed_on_a_release(length_s: float) -> None:
     for begin_s in range(2, 12):
-        assert run([Honest(outage_s=(begin_s, begin_s + length_s))])[0].result == "accepted"
+        assert (
+            run_canary([HonestDevice(outage_s=(begin_s, begin_s + length_s))])[0].result
+            == "accepted"
+        )
 
 
 @pytest.mark.slow
@@ -155,16 +154,16 @@ def test_an_outage_is_not_blamed_on_a_release(length_s: float) -> None:
 def test_unequal_and_idle_devices_reach_a_verdict(
     rates_per_s: tuple[float, ...], factor: float, result: str
 ) -> None:
-    verdict, at_s = run(
-        [Honest(rate_per_s, factor) if rate_per_s else idle for rate_per_s in rates_per_s]
+    verdict, at_s = run_canary(
+        [HonestDevice(rate_per_s, factor) if rate_per_s else idle for rate_per_s in rates_per_s]
     )
     assert verdict.result == result
     assert at_s < 900
 
 
 def test_a_harmed_device_leaves_the_canary_while_the_others_go_on() -> None:
-    harmed = Honest(factor=10.0)
-    verdict, _ = run([harmed, Honest(), Honest()])
+    harmed = HonestDevice(factor=10.0)
+    verdict, _ = run_canary([harmed, HonestDevice(), HonestDevice()])
     assert verdict.result == "accepted"
     assert "2 of 3 devices" in verdict.reason
     assert harmed.num_tried <= 25
@@ -185,14 +184,16 @@ def test_a_candidate_that_decides_nothing_fails(*, has_turns: bool) -> None:
                 is_decided=False,
             )
 
-    assert run([device])[0].reason.startswith(
+    assert run_canary([device])[0].reason.startswith(
         "its policy fails" if has_turns else "it could decide too few"
     )
 
 
 @pytest.mark.parametrize("factor", [0.8, 1.3, 10.0])
 def test_restarts_change_nothing(factor: float) -> None:
-    verdicts = [run([Honest(factor=factor)], restart_every=every)[0] for every in (0, 25)]
+    verdicts = [
+        run_canary([HonestDevice(factor=factor)], restart_every=every)[0] for every in (0, 25)
+    ]
     assert verdicts[0].result == verdicts[1].result
 
 
@@ -242,8 +243,8 @@ LIARS = st.builds(
 @given(LIARS, st.sampled_from([0.8, 1.3, 10.0]), st.integers(0, 1000))
 def test_one_liar_among_four_changes_no_verdict(liar: Liar, factor: float, seed: int) -> None:
     """The state is saved and read on the way, whatever numbers the liar has put into it."""
-    honest: list[Device] = [Honest(rate_per_s, factor) for rate_per_s in (20, 10, 5)]
-    verdict, _ = run([liar, *honest], seed, restart_every=100)
+    honest: list[Device] = [HonestDevice(rate_per_s, factor) for rate_per_s in (20, 10, 5)]
+    verdict, _ = run_canary([liar, *honest], seed, restart_every=100)
     assert verdict.result == ("accepted" if factor < 1 else "rolled_back")
 
 

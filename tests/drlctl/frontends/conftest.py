@@ -13,7 +13,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.workflows.modelling.building import add_model
 from tests.support.live.http_device import device_config
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import add
+from tests.support.live.own_models import add_net
 from tests.support.models.detectors import write_detector
 
 
@@ -29,7 +29,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         (folder / "net.onnx").rename("tomatoes.onnx")
         return {
             "tomatoes": Path(add_model("tomatoes.onnx", ModelOptions(), ignore_progress).directory),
-            "net": add(),
+            "net": add_net(),
         }
 
 

@@ -23,7 +23,7 @@ from drlctl.runtime.node.launch import launch_node
 from tests.support.live.frigate import FLOATS, READY, detector, plugin_for
 from tests.support.live.http_device import device_config
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import node
+from tests.support.live.own_models import node_config
 from tests.support.live.processes import ENVIRONMENT, until
 from tests.support.models.tomato_images import LIMIT_S, tomato
 
@@ -189,7 +189,7 @@ def test_the_file_is_taken_while_the_device_is_away(
             is True
         )
         assert plugin.handshake() == READY
-        with serving(replace(node("device", models["net"]), listen=address)):
+        with serving(replace(node_config("device", models["net"]), listen=address)):
             until(lambda: plugin.detect() == [pytest.approx(FOUND)], LIMIT_S)
 
 

@@ -27,7 +27,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from tests.support.live.frigate import READY, detector
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import node
+from tests.support.live.own_models import node_config
 from tests.support.models import onnx_files
 
 ROWS = Path(__file__).with_name("frigate_rows.json")
@@ -129,7 +129,7 @@ def test_an_added_and_a_received_model_give_frigates_rows(
         add_spec(str(file), ModelOptions(settings=Settings(boxes=layout))), tmp_path
     )
     with (
-        serving(node("device", folder)) as device,
+        serving(node_config("device", folder)) as device,
         detector(device.address, received=tmp_path) as plugin,
     ):
         assert plugin.handshake("net.onnx") == READY

@@ -28,11 +28,11 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.support.live.http_device import (
-    GOOD,
-    IMAGES,
-    NUMBERS,
-    X,
-    ask,
+    IMAGES_PATH,
+    NET_INPUT,
+    NUMBERS_PATH,
+    VALID_BODY,
+    call_api,
     device_config,
     serving_http,
 )
@@ -131,7 +131,11 @@ def test_tritons_client_sends_files_and_gets_classes_and_errors(frontend: str, t
 def test_curl_gets_boxes_and_a_stream_repeats_them(frontend: str, tmp_path: Path) -> None:
     (tmp_path / "a.png").write_bytes(as_png(tomato()))
     first, second = (
-        curl("--data-binary", f"@{tmp_path}/a.png", f"{frontend}{IMAGES}?stream=door&deadline_s=30")
+        curl(
+            "--data-binary",
+            f"@{tmp_path}/a.png",
+            f"{frontend}{IMAGES_PATH}?stream=door&deadline_s=30",
+        )
         for _ in range(2)
     )
     assert [(one["name"], one["corners"]) for one in first["objects"]] == [
@@ -142,10 +146,10 @@ def test_curl_gets_boxes_and_a_stream_repeats_them(frontend: str, tmp_path: Path
 
 
 def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
-    status, response = ask(
+    status, response = call_api(
         frontend,
-        NUMBERS,
-        {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}},
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}},
     )
     assert (status, response["outputs"]) == (
         200,
@@ -157,7 +161,7 @@ def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
         "datatype": "BYTES",
         "data": [base64.b64encode(as_png(tomato())).decode()],
     }
-    assert ask(frontend, IMAGES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [
+    assert call_api(frontend, IMAGES_PATH, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [
         24,
         24,
         16,
@@ -165,90 +169,114 @@ def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
     ]
 
 
-BINARY = json.dumps({"inputs": [X | {"parameters": {"binary_data_size": 12}}]}).encode()
+BINARY = json.dumps({"inputs": [NET_INPUT | {"parameters": {"binary_data_size": 12}}]}).encode()
 REFUSED = {
-    "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
-    "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", GOOD, {}),
-    "method": (405, "expected POST", NUMBERS, None, {}),
-    "no image": (400, "not a readable image", IMAGES, b"text", {}),
-    "half an image": (400, "not a readable image", IMAGES, as_png(tomato())[:-60], {}),
-    "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
+    "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", VALID_BODY, {}),
+    "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", VALID_BODY, {}),
+    "method": (405, "expected POST", NUMBERS_PATH, None, {}),
+    "no image": (400, "not a readable image", IMAGES_PATH, b"text", {}),
+    "half an image": (400, "not a readable image", IMAGES_PATH, as_png(tomato())[:-60], {}),
+    "too few values": (
+        400,
+        "it has 2 values",
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"data": [1, 2]}]},
+        {},
+    ),
     "empty but huge": (
         400,
         "too large",
-        NUMBERS,
-        {"inputs": [X | {"shape": [0, 1 << 20, 1 << 20], "data": []}]},
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"shape": [0, 1 << 20, 1 << 20], "data": []}]},
         {},
     ),
     "texts as numbers": (
         400,
         "value '1'",
-        NUMBERS,
-        {"inputs": [X | {"data": ["1", "2", "3"]}]},
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"data": ["1", "2", "3"]}]},
         {},
     ),
     "a NUL in a text": (
         400,
         "NUL",
-        NUMBERS,
-        {"inputs": [X | {"datatype": "BYTES", "data": ["a\0", "b", "c"]}]},
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"datatype": "BYTES", "data": ["a\0", "b", "c"]}]},
         {},
     ),
     "wrong shape": (
         400,
         "must be float32[1, 3]",
-        NUMBERS,
-        {"inputs": [X | {"shape": [3, 1], "data": [1, 2, 3]}]},
+        NUMBERS_PATH,
+        {"inputs": [NET_INPUT | {"shape": [3, 1], "data": [1, 2, 3]}]},
         {},
     ),
-    "missing bytes": (400, "only 0 bytes", NUMBERS, BINARY, {}),
+    "missing bytes": (400, "only 0 bytes", NUMBERS_PATH, BINARY, {}),
     "mistyped privacy limit": (
         400,
         "did you mean",
-        NUMBERS,
-        GOOD | {"parameters": {"max_similarty": 0}},
+        NUMBERS_PATH,
+        VALID_BODY | {"parameters": {"max_similarty": 0}},
         {},
     ),
-    "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
-    "no edge": (503, "no upstream node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
+    "unknown option": (400, "unknown option", f"{NUMBERS_PATH}?colour=red", VALID_BODY, {}),
+    "no edge": (503, "no upstream node", f"{NUMBERS_PATH}?decision=fp32+x0+d0-e0", VALID_BODY, {}),
     "exact but lossy": (
         400,
         "demands an exact",
-        f"{NUMBERS}?exact=true&decision=fp32+x0+d0-e0+fp16",
-        GOOD,
+        f"{NUMBERS_PATH}?exact=true&decision=fp32+x0+d0-e0+fp16",
+        VALID_BODY,
         {},
     ),
-    "announced size": (413, "at most", NUMBERS, b"", {"Content-Length": str(1 << 40)}),
-    "another compression": (415, "gzip or deflate", NUMBERS, GOOD, {"Content-Encoding": "br"}),
-    "not compressed": (400, "decompress", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
+    "announced size": (413, "at most", NUMBERS_PATH, b"", {"Content-Length": str(1 << 40)}),
+    "another compression": (
+        415,
+        "gzip or deflate",
+        NUMBERS_PATH,
+        VALID_BODY,
+        {"Content-Encoding": "br"},
+    ),
+    "not compressed": (400, "decompress", NUMBERS_PATH, VALID_BODY, {"Content-Encoding": "gzip"}),
     "half compressed": (
         400,
         "incomplete",
-        NUMBERS,
-        zlib.compress(json.dumps(GOOD).encode())[:-2],
+        NUMBERS_PATH,
+        zlib.compress(json.dumps(VALID_BODY).encode())[:-2],
         {"Content-Encoding": "deflate"},
     ),
     "two streams": (
         400,
         "after its end",
-        NUMBERS,
-        2 * zlib.compress(json.dumps(GOOD).encode()),
+        NUMBERS_PATH,
+        2 * zlib.compress(json.dumps(VALID_BODY).encode()),
         {"Content-Encoding": "deflate"},
     ),
     "a bomb": (
         413,
         "at most",
-        NUMBERS,
+        NUMBERS_PATH,
         zlib.compress(bytes(api.MAX_BODY_BYTES + 1), 1),
         {"Content-Encoding": "deflate"},
     ),
-    "another origin": (403, "another origin", NUMBERS, GOOD, {"Origin": "http://evil.example"}),
-    "another port": (403, "another origin", NUMBERS, GOOD, {"Sec-Fetch-Site": "same-site"}),
+    "another origin": (
+        403,
+        "another origin",
+        NUMBERS_PATH,
+        VALID_BODY,
+        {"Origin": "http://evil.example"},
+    ),
+    "another port": (
+        403,
+        "another origin",
+        NUMBERS_PATH,
+        VALID_BODY,
+        {"Sec-Fetch-Site": "same-site"},
+    ),
     "rebound name": (
         421,
         "IP address",
-        NUMBERS,
-        GOOD,
+        NUMBERS_PATH,
+        VALID_BODY,
         {"Host": "evil.example", "Origin": "http://evil.example"},
     ),
 }
@@ -257,14 +285,14 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_failure_has_its_status_and_reason(frontend: str, name: str) -> None:
     status, text, *request = REFUSED[name]
-    got, response = ask(frontend, *request)
+    got, response = call_api(frontend, *request)
     assert (got, text in response["error"]) == (status, True), response
 
 
 def test_outputs_that_are_not_finite_come_with_a_warning(frontend: str) -> None:
-    status, response = ask(
+    status, response = call_api(
         frontend,
-        NUMBERS,
+        NUMBERS_PATH,
         BINARY + np.float32([np.nan] * 3).tobytes(),
         {api.JSON_LENGTH: str(len(BINARY))},
     )
@@ -276,11 +304,11 @@ def test_bodies_and_headers_of_unknown_length_are_limited(
     frontend: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api, "MAX_BODY_BYTES", 1000)
-    assert ask(frontend, IMAGES, iter([bytes(600), bytes(600)]))[0] == 413
+    assert call_api(frontend, IMAGES_PATH, iter([bytes(600), bytes(600)]))[0] == 413
     monkeypatch.setattr(api, "MAX_HELD_BYTES", 500)
     monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
-    assert ask(frontend, IMAGES, bytes(600))[0] == 503
-    assert ask(frontend, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
+    assert call_api(frontend, IMAGES_PATH, bytes(600))[0] == 503
+    assert call_api(frontend, NUMBERS_PATH, VALID_BODY)[0] == 200, "refused bodies count no longer"
     host, port = frontend.split(":")
     with socket.create_connection((host, int(port)), LIMIT_S) as endless:
         endless.sendall(b"GET /v2 HTTP/1.1\r\nX: " + b"a" * 70_000)
@@ -289,10 +317,10 @@ def test_bodies_and_headers_of_unknown_length_are_limited(
 
 def test_an_offer_of_http_2_is_ignored(frontend: str) -> None:
     assert (
-        ask(
+        call_api(
             frontend,
-            NUMBERS,
-            GOOD,
+            NUMBERS_PATH,
+            VALID_BODY,
             {
                 "Connection": "Upgrade, HTTP2-Settings",
                 "Upgrade": "h2c",
@@ -307,15 +335,15 @@ def test_an_offer_of_http_2_is_ignored(frontend: str) -> None:
 def test_a_request_under_way_gets_a_response(
     models: dict[str, Path], ends_with: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    body = json.dumps(GOOD).encode()
+    body = json.dumps(VALID_BODY).encode()
     with contextlib.ExitStack() as running, contextlib.ExitStack() as stack:
         address, _ = running.enter_context(serving_http(device_config(models)))
         place = "127.0.0.1", int(address.partition(":")[2])
         client = stack.enter_context(socket.create_connection(place, LIMIT_S))
         client.sendall(
             (
-                f"POST {NUMBERS} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
-                "Expect: 100-continue\r\n\r\n"
+                f"POST {NUMBERS_PATH} HTTP/1.1\r\nHost: localhost\r\n"
+                f"Content-Length: {len(body)}\r\nExpect: 100-continue\r\n\r\n"
             ).encode()
         )
         assert client.recv(100).startswith(b"HTTP/1.1 100")
@@ -380,13 +408,15 @@ REQUESTS = st.fixed_dictionaries(
 @pytest.mark.long
 @settings(max_examples=250, deadline=None)
 @given(
-    st.sampled_from([NUMBERS, IMAGES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12)
+    st.sampled_from([NUMBERS_PATH, IMAGES_PATH]),
+    REQUESTS,
+    st.just(b"") | st.binary(min_size=12, max_size=12),
 )
 def test_no_request_gives_status_500(
     frontend: str, path: str, request: dict[str, Any], binary: bytes
 ) -> None:
     text = json.dumps(request).encode()
-    status, response = ask(frontend, path, text + binary, {api.JSON_LENGTH: str(len(text))})
+    status, response = call_api(frontend, path, text + binary, {api.JSON_LENGTH: str(len(text))})
     assert status in (200, 400, 503, 504), response
     assert ("error" in response) == (status != 200)
 
@@ -395,9 +425,9 @@ def test_no_request_gives_status_500(
 @given(st.integers(0, 200), st.binary(min_size=1, max_size=4))
 def test_no_damaged_image_gives_status_500(frontend: str, at: int, damage: bytes) -> None:
     file = as_png(tomato())
-    assert ask(frontend, f"{IMAGES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[
-        0
-    ] in (200, 400)
+    assert call_api(
+        frontend, f"{IMAGES_PATH}?deadline_s=30", file[:at] + damage + file[at + len(damage) :]
+    )[0] in (200, 400)
 
 
 @pytest.mark.long
@@ -424,7 +454,7 @@ def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Pat
             *trust,
             "--data-binary",
             f"@{tmp_path}/a.png",
-            f"{address}{IMAGES}?deadline_s=30",
+            f"{address}{IMAGES_PATH}?deadline_s=30",
         )
         assert "token" in curl(*request)["error"]
         assert curl("--oauth2-bearer", read_token(tmp_path / "keys"), *request)["objects"][0][
@@ -493,5 +523,5 @@ def test_answers_go_on_while_the_edge_and_the_controller_are_killed(
 def ask_if_json(address: str, path: str) -> Any:
     """The JSON of a page; empty while the page is a text."""
     with contextlib.suppress(json.JSONDecodeError):
-        return ask(urlsplit(address).netloc, path)[1]
+        return call_api(urlsplit(address).netloc, path)[1]
     return {}

@@ -22,8 +22,8 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.support.live.http_device import ask, serving_http
-from tests.support.live.own_models import node
+from tests.support.live.http_device import call_api, serving_http
+from tests.support.live.own_models import node_config
 from tests.support.live.triton import run_triton, skip_without_triton
 from tests.support.models import onnx_files
 from tests.support.models.tomato_images import LIMIT_S
@@ -94,7 +94,7 @@ def places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]
     port = find_free_port()
     with (
         run_triton(files, port, max_batch_size=MAX_BATCH_SIZE, classes=CLASSES),
-        serving_http(replace(node("device", folder), model_dirs=tuple(built))) as (place, _),
+        serving_http(replace(node_config("device", folder), model_dirs=tuple(built))) as (place, _),
     ):
         yield f"127.0.0.1:{port}", place
 
@@ -136,9 +136,9 @@ def read_outputs(place: str, model: str, given: list[Any], **options: Any) -> di
 
 @pytest.mark.parametrize("model", GRAPHS)
 def test_descriptions_are_equal(places: tuple[str, str], model: str) -> None:
-    expected, ours = (ask(place, f"/v2/models/{model}")[1] for place in places)
+    expected, ours = (call_api(place, f"/v2/models/{model}")[1] for place in places)
     assert (ours["inputs"], ours["outputs"]) == (expected["inputs"], expected["outputs"])
-    expected, ours = (ask(place, f"/v2/models/{model}/config")[1] for place in places)
+    expected, ours = (call_api(place, f"/v2/models/{model}/config")[1] for place in places)
     assert ours["max_batch_size"] == expected["max_batch_size"]
     for own, other in zip(
         ours["input"] + ours["output"], expected["input"] + expected["output"], strict=True
@@ -147,7 +147,7 @@ def test_descriptions_are_equal(places: tuple[str, str], model: str) -> None:
 
 
 def test_the_client_of_ultralytics_finds_its_metadata(places: tuple[str, str]) -> None:
-    _, config = ask(places[1], "/v2/models/single/config")
+    _, config = call_api(places[1], "/v2/models/single/config")
     assert ast.literal_eval(config["parameters"]["metadata"]["string_value"]) == METADATA | {
         "args": {"dynamic": False}
     }
@@ -158,7 +158,7 @@ def test_the_client_of_ultralytics_finds_its_metadata(places: tuple[str, str]) -
 @settings(deadline=None, max_examples=50, phases=[Phase.generate])
 @given(data=st.data())
 def test_tensors_are_equal(places: tuple[str, str], model: str, data: st.DataObject) -> None:
-    described = ask(places[0], f"/v2/models/{model}")[1]
+    described = call_api(places[0], f"/v2/models/{model}")[1]
     given = [data.draw(inputs(**each)) for each in data.draw(st.permutations(described["inputs"]))]
     wanted = data.draw(st.lists(st.sampled_from(described["outputs"]), unique_by=str))
     options = {
@@ -209,7 +209,7 @@ def test_classes_are_equal(
     seed: int,
 ) -> None:
     given = []
-    for each in ask(places[0], f"/v2/models/{model}")[1]["inputs"]:
+    for each in call_api(places[0], f"/v2/models/{model}")[1]["inputs"]:
         shape = [extent if fixed < 0 else fixed for fixed in each["shape"]]
         values = (
             np.random.default_rng(seed)
@@ -245,11 +245,11 @@ def test_requests_that_the_client_does_not_write(
     places: tuple[str, str], body: dict[str, Any]
 ) -> None:
     expected, ours = (
-        ask(place, "/v2/models/batches/infer", body)[1]["outputs"] for place in places
+        call_api(place, "/v2/models/batches/infer", body)[1]["outputs"] for place in places
     )
     assert ours == expected
 
 
 def test_the_lists_of_models_are_equal(places: tuple[str, str]) -> None:
-    expected, ours = (ask(place, "/v2/repository/index", {}) for place in places)
+    expected, ours = (call_api(place, "/v2/repository/index", {}) for place in places)
     assert ours == expected

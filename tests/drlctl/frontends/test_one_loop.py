@@ -32,7 +32,14 @@ from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.media.images import read_header
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
-from tests.support.live.http_device import GOOD, IMAGES, NUMBERS, ask, device_config, serving_http
+from tests.support.live.http_device import (
+    IMAGES_PATH,
+    NUMBERS_PATH,
+    VALID_BODY,
+    call_api,
+    device_config,
+    serving_http,
+)
 from tests.support.live.node_thread import serving
 from tests.support.live.processes import until
 from tests.support.live.raw_http import Healthy
@@ -73,13 +80,13 @@ def mute(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Iterator[M
 @contextlib.contextmanager
 def post(place: str, path: str, padding_bytes: int = 0) -> Iterator[http.client.HTTPConnection]:
     with contextlib.closing(http.client.HTTPConnection(place, timeout=LIMIT_S)) as connection:
-        connection.request("POST", path, json.dumps(GOOD) + " " * padding_bytes)
+        connection.request("POST", path, json.dumps(VALID_BODY) + " " * padding_bytes)
         yield connection
 
 
 @pytest.mark.parametrize("padding_bytes", [0, 100_000, 2_000_000])
 def test_an_http_disconnect_cancels_the_request(mute: MuteDevice, padding_bytes: int) -> None:
-    with post(mute.place, NUMBERS, padding_bytes):
+    with post(mute.place, NUMBERS_PATH, padding_bytes):
         submit = mute.hear()
     assert mute.hear() == Cancel(request_id=submit.request_id)
 
@@ -108,14 +115,14 @@ def test_a_closed_client_cancels_its_requests(mute: MuteDevice) -> None:
 
 def test_the_slo_has_a_timeout_and_a_callers_deadline_is_hard(mute: MuteDevice) -> None:
     mute.node.machine.node.limits = RequestLimits(deadline_s=1.0, timeout_s=5.0)
-    with post(mute.place, NUMBERS), post(mute.place, f"{NUMBERS}?deadline_s=3"):
+    with post(mute.place, NUMBERS_PATH), post(mute.place, f"{NUMBERS_PATH}?deadline_s=3"):
         submits = [mute.hear(), mute.hear()]
     assert {(submit.deadline_s, submit.grace_s) for submit in submits} == {(1.0, 4.0), (3.0, 0.0)}
     assert all(submit.waited_s > 0 for submit in submits)
 
 
 def test_no_request_waits_for_a_device_that_has_stopped(mute: MuteDevice) -> None:
-    with post(mute.place, NUMBERS) as connection:
+    with post(mute.place, NUMBERS_PATH) as connection:
         mute.hear()
         mute.node.stop()
         assert connection.getresponse().status == 503
@@ -126,12 +133,15 @@ def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -
         HttpFrontend(PagesConfig(address="127.0.0.1:0"), Healthy())
     ) as frontend:
         place = urlsplit(frontend.address).netloc
-        assert [ask(place, f"/v2/health/{probe}")[0] for probe in ("live", "ready")] == [200, 503]
+        assert [call_api(place, f"/v2/health/{probe}")[0] for probe in ("live", "ready")] == [
+            200,
+            503,
+        ]
         with (
             serving(device_config(models), frontend=frontend) as node,
             contextlib.ExitStack() as stack,
         ):
-            assert ask(place, "/v2/health/ready")[0] == 200
+            assert call_api(place, "/v2/health/ready")[0] == 200
             released = threading.Event()
             stack.callback(released.set)
             node._loop.call_soon_threadsafe(released.wait)
@@ -146,8 +156,8 @@ def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -
 @pytest.mark.parametrize(
     ("step", "path", "body"),
     [
-        ("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES),
-        ("prepare_request", IMAGES, as_png(tomato())),
+        ("read_request", NUMBERS_PATH, json.dumps(VALID_BODY) + " " * api.QUICK_JSON_BYTES),
+        ("prepare_request", IMAGES_PATH, as_png(tomato())),
     ],
     ids=["large JSON", "PNG"],
 )
@@ -163,7 +173,10 @@ def test_only_quick_inputs_are_converted_in_the_loop(
 
     monkeypatch.setattr(api, step, note_thread)
     with serving_http(device_config(models)) as (place, _):
-        assert [ask(place, NUMBERS, GOOD)[0], ask(place, path, body)[0]] == [200, 200]
+        assert [call_api(place, NUMBERS_PATH, VALID_BODY)[0], call_api(place, path, body)[0]] == [
+            200,
+            200,
+        ]
     assert in_loop == [True, False]
 
 
@@ -171,12 +184,12 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
     with serving_http(device_config(models)) as (place, node), Client(node.address) as client:
         too_short = {"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2]}]}
         requests = [
-            (NUMBERS, too_short),
-            ("/v2/models/gone/infer", GOOD),
-            (f"{NUMBERS}?deadline_s=1e-9", GOOD),
+            (NUMBERS_PATH, too_short),
+            ("/v2/models/gone/infer", VALID_BODY),
+            (f"{NUMBERS_PATH}?deadline_s=1e-9", VALID_BODY),
             ("/v2/models/gone", None),
         ]
-        assert all(ask(place, *request)[0] >= 400 for request in requests)
+        assert all(call_api(place, *request)[0] >= 400 for request in requests)
         with pytest.raises(InvalidInput):
             client.infer(ROW[:, :2], model="net")
 
@@ -192,7 +205,11 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
 
 @pytest.mark.parametrize(
     ("path", "datatype", "is_in_loop"),
-    [(IMAGES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)],
+    [
+        (IMAGES_PATH, b"BYTES", True),
+        (NUMBERS_PATH, b"BYTES", False),
+        (NUMBERS_PATH, rb"BYT\u0045S", False),
+    ],
 )
 def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
     models: dict[str, Path],
@@ -222,9 +239,9 @@ def test_overload_is_refused_and_counted_before_connections_run_out(
 ) -> None:
     monkeypatch.setattr(api, "MAX_UNANSWERED", 1)
     for _ in range(2):
-        with post(mute.place, NUMBERS):
+        with post(mute.place, NUMBERS_PATH):
             mute.hear()
-            assert ask(mute.place, NUMBERS, {})[0] == 503
+            assert call_api(mute.place, NUMBERS_PATH, {})[0] == 503
         mute.hear()
     assert mute.node.machine.node.counters["failed_overload"] == 2
     assert mute.node.machine.node.counters["slo_missed"] == 2
@@ -239,10 +256,10 @@ def test_a_stalled_upload_gives_up_its_memory(
         serving_http(device_config(models)) as (place, _),
         contextlib.closing(http.client.HTTPConnection(place)) as stalled,
     ):
-        stalled.request("POST", NUMBERS, bytes(999), {"Content-Length": "1000"})
-        until(lambda: ask(place, NUMBERS, GOOD)[0] == 503)
+        stalled.request("POST", NUMBERS_PATH, bytes(999), {"Content-Length": "1000"})
+        until(lambda: call_api(place, NUMBERS_PATH, VALID_BODY)[0] == 503)
         monkeypatch.setattr(api, "STALLED_S", 0.0)
-        assert ask(place, NUMBERS, GOOD)[0] == 200
+        assert call_api(place, NUMBERS_PATH, VALID_BODY)[0] == 200
         assert stalled.getresponse().status == 408
 
 
@@ -252,7 +269,7 @@ def test_a_small_machine_refuses_a_large_body(
     monkeypatch.setattr(api, "read_free_memory_bytes", lambda: 4e6)
     with (
         serving_http(device_config(models)) as (place, _),
-        post(place, NUMBERS, 1_000_000) as connection,
+        post(place, NUMBERS_PATH, 1_000_000) as connection,
     ):
         assert connection.getresponse().status == 503
 
@@ -281,7 +298,7 @@ def test_drawings_are_decoded_one_at_a_time(
             "drlctl.client.request_inputs.DRAWINGS",
             node.machine.node.models.find("tomatoes").manifest.dataset,
         )
-        assert ask(place, IMAGES, as_png(tomato()))[1] == {"error": "json_0"}
+        assert call_api(place, IMAGES_PATH, as_png(tomato()))[1] == {"error": "json_0"}
 
 
 def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Path]) -> None:
@@ -290,7 +307,7 @@ def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Pa
         texts.add_text(key, key * 1_000_000, zip=True)
     Image.fromarray(tomato()).save(file := io.BytesIO(), "PNG", pnginfo=texts)
     with serving_http(device_config(models)) as (place, _):
-        assert ask(place, IMAGES, file.getvalue())[0] == 400
+        assert call_api(place, IMAGES_PATH, file.getvalue())[0] == 400
 
 
 @pytest.mark.parametrize("as_tensor", [False, True])
@@ -310,6 +327,6 @@ def test_the_worker_reads_a_webp_file_before_the_device_does(
                 "data": list(content),
             }
             assert (
-                ask(place, IMAGES, {"inputs": [tensor]} if as_tensor else content)[0],
+                call_api(place, IMAGES_PATH, {"inputs": [tensor]} if as_tensor else content)[0],
                 reader.call_count,
             ) == expected

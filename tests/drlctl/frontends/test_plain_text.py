@@ -25,9 +25,9 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from tests.support.live.http_device import ask, serving_http
+from tests.support.live.http_device import call_api, serving_http
 from tests.support.models.onnx_files import arrays, write
-from tests.support.models.texts import declare
+from tests.support.models.texts import declare_pooling
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "red", "green"]
 INPUTS = [TensorType(name=name, dtype="int64", shape=(1, None)) for name in TOKEN_INPUTS]
@@ -85,7 +85,7 @@ def test_a_broken_tokenizer_is_a_typed_error(content: bytes) -> None:
 def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Serves an embedder that returns the mean of the tokens' ids, and the mean of their types."""
     folder = tmp_path_factory.mktemp("text")
-    declare(folder, {"pooling_mode": "mean"})
+    declare_pooling(folder, {"pooling_mode": "mean"})
     make_tokenizer().save(str(folder / "tokenizer.json"))
     (folder / "sentence_bert_config.json").write_text(
         '{"max_seq_length": 8, "do_lower_case": true}'
@@ -110,7 +110,7 @@ def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.mark.live
 def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(frontend: str) -> None:
     def embed(body: Any, headers: dict[str, str] | None = None) -> tuple[Any, Any]:
-        status, reply = ask(frontend, "/v2/models/net/infer", body, headers)
+        status, reply = call_api(frontend, "/v2/models/net/infer", body, headers)
         assert status == 200, reply
         (output,) = reply["outputs"]
         return pytest.approx(output["data"]), reply.get("notes")
@@ -133,7 +133,7 @@ def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(frontend: st
         {"text": "red", "pair": "red"},
         b'{"text": "\\ud800"}',
     ):
-        assert ask(frontend, "/v2/models/net/infer", broken)[0] == 400
+        assert call_api(frontend, "/v2/models/net/infer", broken)[0] == 400
 
 
 @pytest.mark.live
@@ -151,7 +151,7 @@ def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(
         (b"a" * 500_000, 400, "500000 bytes"),
         ("\ufdfa".encode() * 10_000, 400, "got 180000"),
     ):
-        status, reply = ask(frontend, "/v2/models/net/infer", body)
+        status, reply = call_api(frontend, "/v2/models/net/infer", body)
         assert status == expected_status
         assert reason in reply["error"]
 

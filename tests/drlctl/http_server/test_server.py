@@ -16,8 +16,6 @@ import pytest
 
 from drlctl.http_server.connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
 from drlctl.http_server.server import HttpServer
-
-# A fixture.
 from tests.support.live.raw_http import connect, echo, from_file, make_request, read_all
 
 

@@ -23,7 +23,14 @@ from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
-from tests.support.site.supervision import EMPTY, OWN, hear, number_of, started, version
+from tests.support.site.supervision import (
+    CONTROLLER_REPORT,
+    EMPTY_REPORT,
+    hear,
+    number_of,
+    release_of_version,
+    start_supervisor,
+)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +66,7 @@ def test_only_a_goal_that_is_not_met_is_a_problem() -> None:
         GoalView("in_time", "violated", 0.99, 0.9, 9.0),
         GoalView("traffic_bytes", "met", 2e9, 1e9),
     )
-    (problem,) = judge_node("pi", replace(EMPTY, goals=goals))
+    (problem,) = judge_node("pi", replace(EMPTY_REPORT, goals=goals))
     assert problem.text.startswith(
         "SLO violated on pi: 90.00% of requests were on time (target 99%)"
     )
@@ -108,18 +115,18 @@ def test_restarts_and_copies_are_told_apart(reports: str, kinds: list[str]) -> N
 
 
 def test_status_page_and_metrics_have_the_same_problems() -> None:
-    supervisor = started(present := version("a"))
+    supervisor = start_supervisor(present := release_of_version("a"))
     now_s = time.monotonic()
     hear(supervisor, now_s, edge=present, edge2=present)
     report = replace(
-        EMPTY,
+        EMPTY_REPORT,
         release=ReleaseView(present=number_of(present)),
         routes=(RouteReport(edge="edge", state=IN_USE),),
     )
     supervisor.read(
         Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s
     )
-    texts = build_status({"controller": add_devices(OWN, supervisor, now_s)}).problems
+    texts = build_status({"controller": add_devices(CONTROLLER_REPORT, supervisor, now_s)}).problems
     assert [text.partition(";")[0] for text in texts] == [
         "d fails",
         "edge2 is unreachable from devices",
@@ -131,7 +138,7 @@ def test_status_page_and_metrics_have_the_same_problems() -> None:
 
 
 def test_busy_edges_add_up_without_changing_the_saved_rollout() -> None:
-    supervisor = started(version("a"))
+    supervisor = start_supervisor(release_of_version("a"))
     nodes = [("a", "edge", 1.0), ("b", "edge", 0.5), ("c", "cloud", 1.0)]
     for name, tier, utilisation in nodes:
         report = NodeReport(name=name, tier=tier, release=ReleaseView(), utilisation=utilisation)
@@ -144,17 +151,17 @@ def test_busy_edges_add_up_without_changing_the_saved_rollout() -> None:
 
 
 def test_a_stuck_release_names_the_node() -> None:
-    supervisor = started(old := version("old"))
+    supervisor = start_supervisor(old := release_of_version("old"))
     hear(supervisor, 0.0, edge=old)
-    supervisor.offer(version("new"), "direct")
+    supervisor.offer(release_of_version("new"), "direct")
     assert not supervisor.find_problems(STUCK_S)
     assert "waiting for edge" in supervisor.find_problems(STUCK_S + 1)[0].text
 
 
 @pytest.mark.parametrize(("killed", "goes_back"), [("edge", True), ("a b", True), ("a", False)])
 def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, *, goes_back: bool) -> None:
-    supervisor = started(old := version("old"))
-    supervisor.offer(new := version("new"), "direct")
+    supervisor = start_supervisor(old := release_of_version("old"))
+    supervisor.offer(new := release_of_version("new"), "direct")
     hear(supervisor, 0.0, edge=new, a=new, b=new, c=new)
     view = ReleaseView(present=number_of(old), error=KILLS.format(number_of(new)))
     for name in killed.split():
@@ -163,7 +170,9 @@ def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, *, goes_b
                 Sender(b"edge"), NodeReport(name=name, tier="edge", release=view), 1.0
             )
         else:
-            supervisor.read(Sender(name.encode()), replace(EMPTY, name=name, release=view), 1.0)
+            supervisor.read(
+                Sender(name.encode()), replace(EMPTY_REPORT, name=name, release=view), 1.0
+            )
 
     supervisor.tick(1.0)
     assert supervisor.loaded is (old if goes_back else new)
@@ -173,7 +182,7 @@ def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, *, goes_b
 def test_a_silent_machine_is_a_warning_only_after_it_has_started(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    supervisor = started(present := version("a"))
+    supervisor = start_supervisor(present := release_of_version("a"))
     caplog.set_level(logging.INFO, "drlctl.state")
     for is_down in (True, False, True):
         supervisor.outer_problems = [blame("down", "door", "does not report")] * is_down

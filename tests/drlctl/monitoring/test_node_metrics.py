@@ -16,14 +16,7 @@ from drlctl.runtime.core.node_spec import CLOUD, Plan
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
-from tests.support.core.machines import (
-    LOGITS,
-    computed,
-    decision,
-    make_device,
-    make_node,
-    submit,
-)
+from tests.support.core.machines import LOGITS, computed, decision, make_device, make_node, submit
 from tests.support.live.processes import RESPONSE_LIMIT_S, DaemonProcess, page, run_joined, until
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
@@ -98,7 +91,7 @@ def test_clients_cannot_make_labels_without_limit() -> None:
 
 
 def test_names_follow_the_conventions() -> None:
-    """Base units at the end, `_sum_widths` for counters only, and a meaning for each."""
+    """Base units at the end, `_total` for counters only, and a meaning for each."""
     for metric in NODE_METRICS:
         assert re.fullmatch(r"drlctl_(node|device)_[a-z_]+", metric.name)
         assert metric.name.endswith("_total") == (metric.kind == "counter")

@@ -33,13 +33,13 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.workflows.modelling.building import build_model
 from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
-from tests.support.envs.recordings import MINE
+from tests.support.envs.recordings import OWN_SCENARIO
 from tests.support.live.cli import RunHere
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import INPUTS, LABELS, add, node
+from tests.support.live.own_models import INPUTS, LABELS, add_net, node_config
 from tests.support.live.waiting import wait_for_all_tiers
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.usefixtures("empty_host")]
 
 
 @pytest.mark.parametrize("behind", ["edge", "cloud"])
@@ -48,15 +48,15 @@ def test_no_reply_is_made_of_two_versions(behind: str) -> None:
 
     Decisions that need it are refused, others are answered, and the status names it.
     """
-    old = add()
-    new = add((1, 2, 0))
+    old = add_net()
+    new = add_net((1, 2, 0))
     before = load_manifest(old)
     after = load_manifest(new)
     end = after.num_stages
     with (
-        serving(node("cloud", old)) as cloud,
-        serving(node("edge", old if behind == "edge" else new, cloud.address)) as edge,
-        serving(node("device", new, edge.address)) as device,
+        serving(node_config("cloud", old)) as cloud,
+        serving(node_config("edge", old if behind == "edge" else new, cloud.address)) as edge,
+        serving(node_config("device", new, edge.address)) as device,
         Client(device.address) as client,
         Context() as context,
         Session(context, device.address) as session,
@@ -99,27 +99,27 @@ def test_no_reply_is_made_of_two_versions(behind: str) -> None:
 
 
 def test_a_profile_is_only_for_its_version_and_examples() -> None:
-    folder = add()
+    folder = add_net()
     profile = build_reference_profile(folder)
     path = get_profile_path("net")
     save_profile(profile, path)
-    assert choose_profile_path("net", MINE) != path  # it is still of use
-    version = load_manifest(add((1, 2, 0))).version
+    assert choose_profile_path("net", OWN_SCENARIO) != path  # it is still of use
+    version = load_manifest(add_net((1, 2, 0))).version
     with pytest.raises(
         InvalidProfile,
         match=f"version {version} in place of {profile.model_version}; measure it again",
     ):
-        find_pair(MINE, path=path)
+        find_pair(OWN_SCENARIO, path=path)
 
-    assert load_manifest(add(labels=(LABELS + 1) % 3)).version == profile.model_version
+    assert load_manifest(add_net(labels=(LABELS + 1) % 3)).version == profile.model_version
     with pytest.raises(InvalidProfile, match="other results on its examples"):
-        find_pair(MINE, path=path)
+        find_pair(OWN_SCENARIO, path=path)
 
 
 def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = add()
+    folder = add_net()
     for source in ("net.onnx", "net.npz"):
         Path(source).unlink()
     shutil.rmtree(tmp_path / "cache", ignore_errors=True)
@@ -132,8 +132,8 @@ def test_a_model_survives_an_upgrade_and_the_loss_of_sources_and_cache(
 
 
 def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
-    first = add()
-    second = add()
+    first = add_net()
+    second = add_net()
     assert first != second == ensure_model("net")
     assert load_manifest(first).version == load_manifest(second).version
     shutil.rmtree(second)
@@ -145,10 +145,10 @@ def test_only_a_command_builds_an_own_model_and_it_always_does() -> None:
 
 
 def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere) -> None:
-    folder = add()
+    folder = add_net()
     version = load_manifest(folder).version
     shutil.copytree(folder, "copy")
-    add((1, 2, 0))
+    add_net((1, 2, 0))
     assert run_here("models", "remove", "net", cwd=tmp_path).returncode == 0
     assert not [
         path for path in get_models_dir().rglob("*") if path.is_file() and path.suffix != ".lock"
@@ -169,7 +169,7 @@ def test_a_model_is_copied_listed_and_removed(tmp_path: Path, run_here: RunHere)
 
 def test_a_copy_of_a_zoo_model_replaces_the_own_build() -> None:
     """Two hosts that build it get two versions."""
-    folder = shutil.copytree(add(), Path("copy"))
+    folder = shutil.copytree(add_net(), Path("copy"))
     write_json(folder / MANIFEST_NAME, replace(load_manifest(folder), model="digits-cnn"))
     assert add_folder(folder) == find_model("digits-cnn")
     remove("digits-cnn")
@@ -200,7 +200,7 @@ def make_pipe(folder: Path) -> None:
 
 
 def test_a_hostile_folder_is_refused() -> None:
-    folder = add()
+    folder = add_net()
     faults = [
         (rewritten('"model": "net"', '"model": "../net"'), "a valid name"),
         (rewritten('"path": "fp32/', '"path": "../0/fp32/'), "missing or damaged"),

@@ -12,14 +12,7 @@ from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, Decision, StatusReport
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.transport.sockets import Context
-from tests.support.core.machines import (
-    LOGITS,
-    computed,
-    decision,
-    make_device,
-    make_node,
-    submit,
-)
+from tests.support.core.machines import LOGITS, computed, decision, make_device, make_node, submit
 from tests.support.live.processes import DaemonProcess
 
 CONTROLLER = ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 7})

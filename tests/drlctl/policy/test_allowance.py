@@ -33,13 +33,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_site_config
-from tests.support.core.machines import (
-    decision,
-    make_device,
-    received,
-    runs,
-    submit,
-)
+from tests.support.core.machines import decision, make_device, received, runs, submit
 from tests.support.policies.lossy import EVIDENCE, EXACT, INT8, OWN, scenario_of
 
 ALLOWED_VARIANTS = [

@@ -28,7 +28,7 @@ from drlctl.runtime.messages.goals import AuditView, GoalView
 from drlctl.runtime.node.features.audits import MAX_DELAY, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.support.core.idle import run
+from tests.support.core.idle import run_idle
 from tests.support.core.machines import (
     computed,
     decision,
@@ -76,7 +76,7 @@ class Camera:
                 outcomes += sent(out, "down")
                 self.messages.update(map(type, sent(out, "up")))
                 out = self.compute(out, request_id % 3, int8)
-            self.messages.update(map(type, run(self.device, self.now_s, self.now_s + gap_s)))
+            self.messages.update(map(type, run_idle(self.device, self.now_s, self.now_s + gap_s)))
             self.now_s += gap_s
 
         assert not self.device.node.counters["faults"]
@@ -193,7 +193,7 @@ def test_a_device_without_energy_refuses_requests_until_it_has_some_again() -> N
 
 def test_without_traffic_nothing_is_offloaded_whoever_decides() -> None:
     camera = Camera("goals.traffic_bytes=1e9")
-    run(camera.device, 0.9, 1.0)
+    run_idle(camera.device, 0.9, 1.0)
     camera.device.ledger.charge_traffic(1e8)
     (refused,) = sent(camera.device.handle(submit(99, camera.now_s, decision((0, 3)))), "down")
     assert "goals.traffic_bytes" in refused.message

@@ -36,14 +36,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from tests.support.core.machines import (
-    decision,
-    make_device,
-    received,
-    runs,
-    sent,
-    submit,
-)
+from tests.support.core.machines import decision, make_device, received, runs, sent, submit
 from tests.support.envs.profiles import make_observation
 from tests.support.policies.harness import released
 from tests.support.policies.speeds import MANIFEST, speeds

@@ -40,7 +40,7 @@ from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.tokens import decode_token, encode_token
 from drlctl.workflows.jobs.machines import select_machines
-from tests.support.site.joining import TOKEN, Site, reason
+from tests.support.site.joining import TOKEN, Site, refusal_message
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def test_a_token_admits_one_machine_which_may_ask_again(site: Site) -> None:
         ("peer",),
     )
     assert site.join(token, "pi", site.keys["pi"]) == first
-    assert "was used by pi" in reason(site.join(token, "other"))
+    assert "was used by pi" in refusal_message(site.join(token, "other"))
 
 
 def test_the_record_decides_the_tier_and_names_stay_different(site: Site) -> None:
@@ -115,9 +115,9 @@ def test_each_token_that_does_not_work_has_its_reason(site: Site) -> None:
     revoked = site.token()
     with edit_members(site.folder) as members:
         members.revoke(members.invitations[0].id)
-    assert "was revoked" in reason(site.join(revoked, "pi"))
-    assert "expired at" in reason(site.join(site.token(valid_s=0), "pi"))
-    assert "does not know this token" in reason(site.join(TOKEN, "pi"))
+    assert "was revoked" in refusal_message(site.join(revoked, "pi"))
+    assert "expired at" in refusal_message(site.join(site.token(valid_s=0), "pi"))
+    assert "does not know this token" in refusal_message(site.join(TOKEN, "pi"))
     assert site.registry.members.machines == []
 
 
@@ -131,16 +131,16 @@ def test_a_machine_cannot_bring_a_key_that_is_not_new_and_its_own(site: Site) ->
     trainer = OwnKey(generate_seed())
     site.join(site.token("trainer"), "ada", trainer)
     token = site.token(uses=9)
-    assert "not proved" in reason(site.join(token, "pi", claimed=trainer.public))
-    assert "not a key" in reason(site.join(token, "pi", claimed="00" * 32))
+    assert "not proved" in refusal_message(site.join(token, "pi", claimed=trainer.public))
+    assert "not a key" in refusal_message(site.join(token, "pi", claimed="00" * 32))
     for known in (trainer, token.key, Keyring(site.folder / "keys").own):
-        assert "knows this key already" in reason(site.join(token, "pi", known))
+        assert "knows this key already" in refusal_message(site.join(token, "pi", known))
     assert site.roles()["ada"] == ("client", "trainer")
 
 
 def test_a_token_learns_nothing_of_the_site(site: Site) -> None:
     holder = Holder(name="token", key=site.token().key.public, roles=("invited",))
-    assert "not a machine" in reason(
+    assert "not a machine" in refusal_message(
         site.registry.answer(holder, MembershipQuery(request_id=0), b"", "")
     )
 
@@ -227,9 +227,11 @@ def test_a_removed_machine_leaves_all_keyrings_and_cannot_come_back(site: Site) 
     assert "pi" not in site.roles()
     changes = dict(site.registry.take_changes())
     assert peers(changes[b"box"]) == {}
-    assert "was removed" in reason(changes[b"pi"])
-    assert "was revoked" in reason(site.join(token, "pi"))
-    assert "knows this key already" in reason(site.join(site.token(), "pi", site.keys["pi"]))
+    assert "was removed" in refusal_message(changes[b"pi"])
+    assert "was revoked" in refusal_message(site.join(token, "pi"))
+    assert "knows this key already" in refusal_message(
+        site.join(site.token(), "pi", site.keys["pi"])
+    )
 
 
 def test_a_damaged_file_changes_nothing(site: Site) -> None:
@@ -239,7 +241,7 @@ def test_a_damaged_file_changes_nothing(site: Site) -> None:
         path.write_text("{")
     assert site.registry.take_changes() == []
     assert site.start("box", "edge") == before
-    assert "restore it from a backup" in reason(site.join(token, "pi"))
+    assert "restore it from a backup" in refusal_message(site.join(token, "pi"))
 
 
 @pytest.mark.slow
@@ -290,7 +292,7 @@ def test_a_person_is_no_machine_and_is_removed_everywhere(site: Site) -> None:
         members.remove("ada")
     assert peers(dict(site.registry.take_changes())[b"box"]) == {}
     assert "ada" not in site.roles()
-    assert "knows this key already" in reason(
+    assert "knows this key already" in refusal_message(
         site.join(site.token("client"), "ada", site.keys["ada"])
     )
 

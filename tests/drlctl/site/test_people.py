@@ -16,7 +16,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, from_this_host
 from tests.support.live.processes import daemon, run_joined, until, use_home
-from tests.support.live.sites import NO_IMAGE_CODECS, run
+from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
 
 
 def is_answered(session: Session) -> bool:
@@ -38,7 +38,9 @@ def test_a_client_joins_asks_and_is_removed(
     publish(site, [digits_model], settings=[NO_IMAGE_CODECS])
 
     def make_token(kind: str) -> str:
-        return str(json.loads(run("token", "new", kind, "--site", site, "--json").stdout)["token"])
+        return str(
+            json.loads(invoke_cli("token", "new", kind, "--site", site, "--json").stdout)["token"]
+        )
 
     listen = f"tcp://0.0.0.0:{find_free_port()}"
     with (
@@ -46,18 +48,20 @@ def test_a_client_joins_asks_and_is_removed(
         run_joined(controller, "device", "--listen", listen) as device,
         use_home(tmp_path / "laptop"),
     ):
-        joined = run("join", make_token("client"), "--name", "ada")
+        joined = invoke_cli("join", make_token("client"), "--name", "ada")
         assert (joined.exit_code, "is the site's client ada" in joined.stderr) == (0, True), (
             joined.output
         )
-        assert "runs no node" in run("join", "--http", "127.0.0.1:0").stderr
-        assert "drlctl remove ada" in " ".join(run("join", make_token("trainer")).stderr.split())
+        assert "runs no node" in invoke_cli("join", "--http", "127.0.0.1:0").stderr
+        assert "drlctl remove ada" in " ".join(
+            invoke_cli("join", make_token("trainer")).stderr.split()
+        )
         assert "ada" in [
             row["used_by"]
-            for row in json.loads(run("token", "list", "--site", site, "--json").stdout)
+            for row in json.loads(invoke_cli("token", "list", "--site", site, "--json").stdout)
         ]
         assert (
-            json.loads(run("status", "--json").stdout)["processes"]["controller"]["pid"]
+            json.loads(invoke_cli("status", "--json").stdout)["processes"]["controller"]["pid"]
             == controller.process.pid
         )
 
@@ -71,6 +75,6 @@ def test_a_client_joins_asks_and_is_removed(
                     ).outcome.status
                     == "ok"
                 )
-            assert run("remove", "ada", "--site", site).exit_code == 0
+            assert invoke_cli("remove", "ada", "--site", site).exit_code == 0
             until(lambda: not is_answered(session), 30.0)
         assert device.alive

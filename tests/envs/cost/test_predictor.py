@@ -23,7 +23,7 @@ from drlctl.runtime.energy.model import RadioPower, RadioStates, estimate_reques
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Cores, Overheads, Profile
 from tests.support.envs.observations import to_observation
-from tests.support.envs.predictions import MODEL, PREDICTOR, predicted
+from tests.support.envs.predictions import COST_MODEL, PREDICTOR, predicted
 from tests.support.envs.profiles import (
     HEADER_BYTES,
     make_fixed_scenario,
@@ -60,7 +60,7 @@ def test_the_radio_by_hand(idle_s: float, gap_s: float, joules: float) -> None:
     and for the tail until the prediction.
     """
     states = RadioStates(promotion_s=0.25, promotion_watts=3.0, tail_s=10.0, tail_watts=2.0)
-    radio = Predictor(msgspec.structs.replace(MODEL, radio_power=RadioPower(states=states)))
+    radio = Predictor(msgspec.structs.replace(COST_MODEL, radio_power=RadioPower(states=states)))
     raw = RawState.from_observation(make_observation(radio_idle_s=idle_s, deadline_s=5.0))
     raw.recent_gap_s = gap_s
     plain, found = PREDICTOR.predict(raw), radio.predict(raw)
@@ -100,7 +100,7 @@ def test_a_prediction_is_that_for_files_of_this_size(num_bytes: int) -> None:
     equal = msgspec.structs.replace(
         FILES.files, num_bytes=dict.fromkeys(("validation", "test"), (num_bytes,) * 200)
     )
-    states = sample_states(MODEL, 50, np.random.default_rng(0))
+    states = sample_states(COST_MODEL, 50, np.random.default_rng(0))
     states.file_bytes = np.full(50, float(num_bytes))
     model = file_model(FILES)
     got, due = (
@@ -397,8 +397,10 @@ def reference(model: CostModel, index: int, observation: Observation) -> dict[st
 
 
 def random_observations(num: int, seed: int) -> list[Observation]:
-    raw = sample_states(MODEL, num, np.random.default_rng(seed))
-    return [to_observation(raw, i, request_id=i, model=MODEL.model, at_s=0.0) for i in range(num)]
+    raw = sample_states(COST_MODEL, num, np.random.default_rng(seed))
+    return [
+        to_observation(raw, i, request_id=i, model=COST_MODEL.model, at_s=0.0) for i in range(num)
+    ]
 
 
 def test_every_decision_agrees_with_the_reference() -> None:
@@ -406,7 +408,9 @@ def test_every_decision_agrees_with_the_reference() -> None:
     observations = random_observations(60, seed=1)
     prediction = PREDICTOR.predict(RawState.from_observations(observations))
     for row, observation in enumerate(observations):
-        expected = [reference(MODEL, index, observation) for index in range(MODEL.num_decisions)]
+        expected = [
+            reference(COST_MODEL, index, observation) for index in range(COST_MODEL.num_decisions)
+        ]
         for name in ("latency_s", "wait_s"):
             np.testing.assert_allclose(
                 getattr(prediction, name)[row], [e[name] for e in expected], rtol=1e-9, atol=1e-12
@@ -424,7 +428,7 @@ def test_costs_are_the_rewards_terms() -> None:
         leakage=0.2,
         memory_per_byte=1e-9,
     )
-    model = msgspec.structs.replace(MODEL, objective=objective)
+    model = msgspec.structs.replace(COST_MODEL, objective=objective)
     observation = make_observation(uplink__rate_bytes_per_s=2e6, deadline_s=5.0)
     prediction = Predictor(model).predict_one(observation)
     memory = tuple(make_profile().memory_bytes.values())
@@ -461,7 +465,7 @@ def test_costs_are_the_rewards_terms() -> None:
 
 def test_parts_tile_the_latency() -> None:
     """Base time and the parts of the prediction sum to the latency."""
-    prediction = PREDICTOR.predict(sample_states(MODEL, 200, np.random.default_rng(2)))
+    prediction = PREDICTOR.predict(sample_states(COST_MODEL, 200, np.random.default_rng(2)))
     parts = (
         prediction.device_s
         + prediction.uplink_s
@@ -474,11 +478,11 @@ def test_parts_tile_the_latency() -> None:
 
 def test_blocks_and_single_observations_agree() -> None:
     """Predictions for many states, in several blocks, equal those for each state alone."""
-    raw = sample_states(MODEL, 1200, np.random.default_rng(3))
+    raw = sample_states(COST_MODEL, 1200, np.random.default_rng(3))
     whole = PREDICTOR.predict(raw)
     for index in (0, 488, 489, 1199):
         one = PREDICTOR.predict_one(
-            to_observation(raw, index, request_id=0, model=MODEL.model, at_s=0.0)
+            to_observation(raw, index, request_id=0, model=COST_MODEL.model, at_s=0.0)
         )
         for name in whole.__struct_fields__:
             np.testing.assert_allclose(
@@ -502,9 +506,9 @@ def test_allowed_follows_reachability() -> None:
     """Without the edge only device-only is allowed, and without the cloud only decisions that end
     at the edge.
     """
-    ends = [MODEL.exit_ends[d.exit] for d in MODEL.decisions]
-    at_home = [d.cuts[0] == end for d, end in zip(MODEL.decisions, ends, strict=True)]
-    near = [d.cuts[1] == end for d, end in zip(MODEL.decisions, ends, strict=True)]
+    ends = [COST_MODEL.exit_ends[d.exit] for d in COST_MODEL.decisions]
+    at_home = [d.cuts[0] == end for d, end in zip(COST_MODEL.decisions, ends, strict=True)]
+    near = [d.cuts[1] == end for d, end in zip(COST_MODEL.decisions, ends, strict=True)]
     assert PREDICTOR.predict_one(make_observation()).allowed.all()
     np.testing.assert_array_equal(
         PREDICTOR.predict_one(make_observation(edge__reachable=False)).allowed, at_home
@@ -621,7 +625,7 @@ def test_other_machines_are_predicted_like_a_cost_model_of_theirs(*, files: bool
 def test_it_equals_the_time_of_a_route() -> None:
     """Rules that choose a route use `estimate_finish_s`, which knows no overheads."""
     model = msgspec.structs.replace(
-        MODEL, overheads=Overheads(base_s=0.0, uplink_s=0.0, wan_s=0.0), result_bytes=0.0
+        COST_MODEL, overheads=Overheads(base_s=0.0, uplink_s=0.0, wan_s=0.0), result_bytes=0.0
     )
     raw = sample_states(model, 20, np.random.default_rng(2))
     raw.machines = np.tile([[1.5], [1], [0], [0]], 20)
@@ -671,7 +675,7 @@ def test_the_parts_follow_the_size_of_the_image_and_add_up_to_the_latency(
 def test_a_scaled_input_is_predicted_like_a_model_with_scaled_times_and_bytes(scale: float) -> None:
     replace = msgspec.structs.replace
     model = replace(
-        MODEL,
+        COST_MODEL,
         tier_cores=(Cores(4, 2.0),) * 3,
         objective=Objective(uplink_per_byte=1e-6, wan_per_byte=1e-6),
     )
@@ -712,9 +716,9 @@ def test_the_known_bytes_of_a_scaled_image_are_not_scaled_again() -> None:
 
 def test_a_packed_input_counts_with_its_size_where_it_is_sent() -> None:
     states = RawState.from_observations([make_observation(tensor_bytes=100), make_observation()])
-    packed_s, raw_s = Predictor(MODEL).predict(states).sending_s
-    sends_input = [decision.cuts[0] == 0 for decision in MODEL.decisions]
-    assert raw_s == pytest.approx(Predictor(MODEL).predict_one(make_observation()).sending_s)
+    packed_s, raw_s = Predictor(COST_MODEL).predict(states).sending_s
+    sends_input = [decision.cuts[0] == 0 for decision in COST_MODEL.decisions]
+    assert raw_s == pytest.approx(Predictor(COST_MODEL).predict_one(make_observation()).sending_s)
     assert packed_s == pytest.approx(
         np.where(sends_input, 100 / states.uplink_rate_bytes_per_s[0], raw_s)
     )

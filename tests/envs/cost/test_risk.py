@@ -13,10 +13,10 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.messages import Decision
-from tests.support.envs.predictions import MODEL, PREDICTOR, predicted
+from tests.support.envs.predictions import COST_MODEL, PREDICTOR, predicted
 from tests.support.envs.profiles import make_observation
 
-END = MODEL.exit_ends[2]
+END = COST_MODEL.exit_ends[2]
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_other_users_of_the_edge_make_it_risky_although_its_last_report_was_empt
     raw.mean_neighbours_load = 0.5
     shared = PREDICTOR.predict(raw)
     on_edge, in_cloud = (
-        MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(0, q), exit=2))
+        COST_MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(0, q), exit=2))
         for q in (END, 0)
     )
     before_s, after_s = (

@@ -239,9 +239,6 @@ def pong_of(node: Machine) -> object:
     return make_node("edge").node.make_pong(0, 0.9)
 
 
-# ---------------------------------------------------------------- controllers
-
-
 # ---------------------------------------------------------------- answers after the deadline
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.core.events import Event, Run
 from drlctl.runtime.messages import Outcome, Result, Span
 from drlctl.runtime.node.build import Machine
-from tests.support.core.devices import answered
+from tests.support.core.devices import answered_clients
 from tests.support.core.machines import (
     LOGITS,
     computed,
@@ -55,7 +55,7 @@ class ServedNode:
 
     def handle(self, event: Event) -> None:
         out = self.node.handle(event)
-        self.responses.update(answered(out))
+        self.responses.update(answered_clients(out))
         for run in runs(out):
             assert self.running is None, "the worker does one thing at a time"
             self.running = run

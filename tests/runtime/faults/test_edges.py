@@ -11,13 +11,7 @@ from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.core.peers.heartbeat import compute_patience_s
 from drlctl.runtime.core.routes import ROUTINGS
-from drlctl.runtime.messages import (
-    DevicesQuery,
-    EpisodeStarted,
-    Failure,
-    Result,
-    StartEpisode,
-)
+from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Result, StartEpisode
 from tests.support.core.machines import FixedFallback, decision, received, sent
 from tests.support.faults.edges import ALSO_A, AT, A, B, Edges
 from tests.support.faults.injection import break_something

@@ -14,7 +14,7 @@ from drlctl.runtime.messages import FitJob, FitStart
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.support.live.keys import allow, revoke
-from tests.support.live.node_thread import config, serving
+from tests.support.live.node_thread import one_model_config, serving
 from tests.support.live.waiting import wait_until
 
 pytestmark = pytest.mark.timed
@@ -27,7 +27,7 @@ def test_a_key_opens_what_its_role_needs(
     for name in ("node", "client"):
         make_keys(tmp_path / name)
     allow(tmp_path / "node", "client", Keyring(tmp_path / "client").own.public, ("client",))
-    with serving(config(digits_model, keys=str(tmp_path / "node"))) as node:
+    with serving(one_model_config(digits_model, keys=str(tmp_path / "node"))) as node:
         with (
             Context(str(tmp_path / "client")) as context,
             Session(context, node.address) as session,

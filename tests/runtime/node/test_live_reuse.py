@@ -30,7 +30,7 @@ from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import seal
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
-from tests.support.live.node_thread import config, serving
+from tests.support.live.node_thread import one_model_config, serving
 from tests.support.live.waiting import wait_for_all_tiers
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
@@ -298,7 +298,10 @@ def test_lifetime_and_budget_hold(
         device=TierConfig(cache=CacheConfig(max_bytes=6000)),
         edge=TierConfig(cache=CacheConfig(ttl_s=1e-9)),
     )
-    with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
+    with (
+        serving(one_model_config(digits_model, topology)) as node,
+        Session(context, node.address) as device,
+    ):
         for image in images[:4]:
             response_of(device, image, decision((7, 7)))
         assert [
@@ -320,7 +323,10 @@ def test_an_emulated_tier_takes_its_time_to_look(
     topology = Topology(
         device=TierConfig(slowdown=3.0, cache=CacheConfig()), telemetry_period_s=0.05
     )
-    with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
+    with (
+        serving(one_model_config(digits_model, topology)) as node,
+        Session(context, node.address) as device,
+    ):
         outcomes = [response_of(device, images[0], decision((7, 7))) for _ in range(2)]
         assert [outcome.reused for outcome in outcomes] == ["no", "cache-exact"]
         assert min(outcome.breakdown.reuse_s[0] for outcome in outcomes) > 0

@@ -36,7 +36,7 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Router
-from tests.support.live.node_thread import config, serving
+from tests.support.live.node_thread import one_model_config, serving
 from tests.support.live.waiting import wait_until
 
 DEADLINE_S = 5.0
@@ -110,7 +110,7 @@ def test_an_episode_begins_with_empty_links(
 ) -> None:
     """Delayed messages of the previous episode are not sent."""
     uplink = LinkConfig(rate=ConstantRate(bytes_per_s=20e3))
-    device = config(
+    device = one_model_config(
         digits_model, Topology(uplink=uplink, peer_timeout_s=60.0), upstream=outside.address
     )
     with serving(device) as node, Session(context, node.address) as session:
@@ -166,7 +166,7 @@ def test_an_unreadable_trace_is_refused_at_the_start(
 def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Path) -> None:
     """An invalid configured controller address raises an error when the node is created."""
     with pytest.raises(InvalidConfig, match="garbage"):
-        NodeLoop(config(digits_model, controller="garbage"))
+        NodeLoop(one_model_config(digits_model, controller="garbage"))
     assert not [
         thread for thread in threading.enumerate() if thread.name in {"compute", "delay-line"}
     ]
@@ -177,7 +177,10 @@ def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Pat
 def test_a_device_computes_with_a_lower_priority_than_its_loop(
     digits_model: Path, images: np.ndarray, context: Context
 ) -> None:
-    with serving(config(digits_model)) as device, Session(context, device.address) as session:
+    with (
+        serving(one_model_config(digits_model)) as device,
+        Session(context, device.address) as session,
+    ):
         session.infer("digits-cnn", images[0], 30.0)
         worker = psutil.Process(device._workers._child.pid)
         assert os.getpriority(os.PRIO_PROCESS, worker.threads()[-1].id) == min(
@@ -187,7 +190,10 @@ def test_a_device_computes_with_a_lower_priority_than_its_loop(
 
 def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:
     health = Mock(beat=Mock(side_effect=ZeroDivisionError))
-    with NodeLoop(config(digits_model), health=health) as node, pytest.raises(ZeroDivisionError):
+    with (
+        NodeLoop(one_model_config(digits_model), health=health) as node,
+        pytest.raises(ZeroDivisionError),
+    ):
         node.run()
 
 
@@ -198,7 +204,8 @@ def test_a_child_ends_at_once_if_its_standard_input_is_an_empty_file(
     with Path(os.devnull).open("rb") as empty:
         monkeypatch.setattr(sys, "stdin", empty)
         with NodeLoop(
-            msgspec.structs.replace(config(digits_model), exit_with_parent=True), health=health
+            msgspec.structs.replace(one_model_config(digits_model), exit_with_parent=True),
+            health=health,
         ) as node:
             node.run()
     health.beat.assert_not_called()
@@ -209,7 +216,7 @@ def test_a_burst_of_messages_is_read_without_a_timer(
 ) -> None:
     """ZeroMQ signals a burst only once, and one step reads only a part of it."""
     monkeypatch.setattr("drlctl.runtime.node.process.CHORES_PERIOD_S", 3600.0)
-    with serving(config(digits_model)) as node, Session(context, node.address) as session:
+    with serving(one_model_config(digits_model)) as node, Session(context, node.address) as session:
         for sequence in range(500):
             session.send(Pong(sequence=sequence, nodes=(NodeTelemetry(tier="edge"),)))
         wait_until(lambda: node.machine.node.counters["unexpected"] == 500, "all messages")

@@ -10,17 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Send
-from drlctl.runtime.messages import (
-    DataSpec,
-    Enrolment,
-    FitInvite,
-    FitJob,
-    FitQuery,
-    FitStart,
-)
-from drlctl.runtime.training.common.invitations import (
-    VALID_S,
-)
+from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart
+from drlctl.runtime.training.common.invitations import VALID_S
 from drlctl.runtime.training.common.tasks import Forget, Prepare
 from drlctl.runtime.training.participant import ORPHANED_S
 from tests.support.training.invitations import (
@@ -28,7 +19,7 @@ from tests.support.training.invitations import (
     JOB,
     STRANGER,
     TRAINER,
-    hand,
+    deliver,
     invitation,
     participant,
 )
@@ -39,7 +30,7 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
 ) -> None:
     """The others do not end its job either."""
     device = participant(tmp_path)
-    assert [one.job for one in hand(device, invitation()) if isinstance(one, Prepare)] == [JOB]
+    assert [one.job for one in deliver(device, invitation()) if isinstance(one, Prepare)] == [JOB]
     other = replace(JOB, name="other")
     refused = [
         ("role trainer", invitation(None, other)),
@@ -59,7 +50,7 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
         ("no client", invitation(job=other, client="another shop")),
     ]
     for reason, invite in refused:
-        (reply,) = hand(device, invite)
+        (reply,) = deliver(device, invite)
         assert isinstance(reply, Send)
         assert isinstance(reply.message, Enrolment)
         assert reason in reply.message.error
@@ -68,11 +59,11 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
 
 def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:
     device = participant(tmp_path)
-    hand(device, invitation())
-    hand(device, invitation(), ORPHANED_S)
+    deliver(device, invitation())
+    deliver(device, invitation(), ORPHANED_S)
     assert device.tick(1.5 * ORPHANED_S) == []
     for stale in (invitation(age_s=2 * VALID_S), invitation(EDGE)):
-        hand(device, stale, 2 * ORPHANED_S)
+        deliver(device, stale, 2 * ORPHANED_S)
     assert Forget() in device.tick(2 * ORPHANED_S + 1)
     assert not device.job
 
@@ -82,10 +73,10 @@ def test_a_node_leaves_a_job_on_own_data_when_its_trainer_has_gone(
     tmp_path: Path, job: FitJob, *, stays: bool
 ) -> None:
     node = participant(tmp_path)
-    hand(node, FitStart(request_id=1, job=job, role="client"), source="down")
-    hand(node, FitQuery(request_id=2, job="j"), ORPHANED_S, "down")
+    deliver(node, FitStart(request_id=1, job=job, role="client"), source="down")
+    deliver(node, FitQuery(request_id=2, job="j"), ORPHANED_S, "down")
     assert node.tick(1.5 * ORPHANED_S) == []
-    hand(node, invitation(None, job), 2 * ORPHANED_S)
+    deliver(node, invitation(None, job), 2 * ORPHANED_S)
     node.tick(2 * ORPHANED_S + 1)
     assert bool(node.job) == stays
 
@@ -96,12 +87,12 @@ def test_an_edge_passes_on_each_new_signature(tmp_path: Path) -> None:
     def is_passed_on(invite: FitInvite) -> bool:
         return any(
             isinstance(one, Send) and one.peer == b"downstream"
-            for one in hand(edge, invite, source="down", peer=b"session")
+            for one in deliver(edge, invite, source="down", peer=b"session")
         )
 
     first = invitation(age_s=60.0)
     assert is_passed_on(first)
-    hand(
+    deliver(
         edge,
         Enrolment(job="j", client="shop", error="no such data"),
         source="down",

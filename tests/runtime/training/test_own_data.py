@@ -50,7 +50,7 @@ from tests.support.training.shops import (
     in_sequence,
     paint_shops,
     plain_examples,
-    plain_replies,
+    plain_scores,
 )
 from tests.support.training.wires import FEDNOVA, wires
 
@@ -127,11 +127,11 @@ def test_clients_report_what_plain_pytorch_measures(
     )
     for name, folder in shops.items():
         assert (after[name].num_right, after[name].loss) == pytest.approx(
-            plain_replies(state, folder), abs=1e-4
+            plain_scores(state, folder), abs=1e-4
         )
 
     assert (
-        after["device-0"].loss < plain_replies(load_file(tmp_path / "first"), shops["device-0"])[1]
+        after["device-0"].loss < plain_scores(load_file(tmp_path / "first"), shops["device-0"])[1]
     )
     assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
     added = make_own_network(find_spec("shades")).state_dict()

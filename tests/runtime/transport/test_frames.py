@@ -35,15 +35,7 @@ from drlctl.runtime.transport.frames import (
     to_frames,
     unseal,
 )
-from tests.support.core.messages import (
-    CASES,
-    DECISION,
-    FLOATS,
-    IMAGE,
-    KEYS,
-    call,
-    reply,
-)
+from tests.support.core.messages import CASES, DECISION, FLOATS, IMAGE, KEYS, call, reply
 
 
 def test_every_message_has_a_case() -> None:

@@ -5,10 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import (
-    Instruction,
-    Send,
-)
+from drlctl.runtime.core.events import Instruction, Send
 from drlctl.runtime.core.policy import OwnDecision
 from drlctl.runtime.messages import (
     Decision,
@@ -21,21 +18,16 @@ from drlctl.runtime.messages import (
     Result,
 )
 from drlctl.runtime.transport.frames import from_frames
-from tests.support.core.machines import (
-    FixedFallback,
-    decision,
-    received,
-    sent,
-)
+from tests.support.core.machines import FixedFallback, decision, received, sent
+
+ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
 
 
 def outcome_in(out: list[Instruction]) -> Outcome:
+    """The only message to a client, which must be an outcome."""
     (outcome,) = sent(out, "down")
     assert isinstance(outcome, Outcome)
     return outcome
-
-
-ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
 
 
 @dataclass(eq=False)
@@ -68,11 +60,14 @@ class FixedPolicy:
         self.observed += (request_id,)
 
 
-def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
+def tell_as_controller(
+    device: DeviceMachine, message: Message, at_s: float = 1.0
+) -> list[Instruction]:
+    """Give the device a message from its controller."""
     return device.handle(received(message, at_s=at_s, source="controller"))
 
 
-def answered(out: list[Instruction]) -> list[bytes]:
+def answered_clients(out: list[Instruction]) -> list[bytes]:
     """The clients that got a response."""
     down = [item for item in out if isinstance(item, Send) and item.target == "down"]
     return [

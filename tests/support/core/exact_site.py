@@ -1,5 +1,6 @@
-"""A device, an edge and a cloud in virtual time, with exact durations, so that tests can compute
-their expectations by hand.
+"""A device, an edge and a cloud in virtual time, with exact durations.
+
+Tests can therefore compute their expectations by hand.
 """
 
 from __future__ import annotations

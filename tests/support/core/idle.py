@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.messages import (
-    Message,
-    NodeTelemetry,
-    Pong,
-)
-from tests.support.core.machines import (
-    received,
-    sent,
-    tick,
-)
+from drlctl.runtime.messages import Message, NodeTelemetry, Pong
+from tests.support.core.machines import received, sent, tick
 
 NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
 
 
-def run(
+def run_idle(
     device: DeviceMachine, from_s: float, until_s: float, *, edge_answers: bool = True
 ) -> list[Message]:
-    """All messages to edge and controller."""
+    """Let time pass, and return all the device's messages to the edge and the controller."""
     messages, at_s = [], from_s
     while (at_s := max(at_s, device.next_tick_at_s)) < until_s:
         out = device.handle(tick(at_s))

@@ -1,4 +1,4 @@
-"""A small manifest and events for tests of state machines."""
+"""A small manifest, state machines for it, and the events that tests give them."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 KEY = Segment(model="m", variant="fp32", start=0, stop=1, exit=None)
 
 
-def run(request_id: int) -> Run:
+def job_with_id(request_id: int) -> Run:
     """A job with only an id."""
     return Run(
         request_id=request_id,
@@ -168,7 +168,7 @@ def simulate(
 def _offer(queue: OneModelQueue, request_id: int, fate: Fate) -> None:
     arrival = fate.arrival
     refusal = queue.offer_job(
-        run(request_id),
+        job_with_id(request_id),
         arrival.seconds,
         arrival.at_s + arrival.left_s,
         at_s=arrival.at_s,

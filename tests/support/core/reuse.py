@@ -84,7 +84,7 @@ def image(level: int = 0) -> np.ndarray:
     return np.array([[[[level, 255 - level], [level // 2, 7]]]], dtype=np.uint8)
 
 
-def ask(
+def submit_image(
     request_id: int,
     at_s: float,
     image: np.ndarray,
@@ -94,6 +94,7 @@ def ask(
     stream: str = "",
     fresh: bool = False,
 ) -> Received:
+    """An event in which a client submits this image."""
     submit = Submit(
         request_id=request_id,
         model="tiny",
@@ -187,7 +188,7 @@ def compute_on_device(
     """Run a request on the device, with LOGITS as its result."""
     (run,) = [
         item
-        for item in settle(device, ask(request_id, at_s, image, decision((3, 3)), **given))
+        for item in settle(device, submit_image(request_id, at_s, image, decision((3, 3)), **given))
         if isinstance(item, Run)
     ]  # type: ignore[arg-type]
     return outcome_of(device.handle(worked(run, at_s + LOOK_S)))

@@ -15,7 +15,7 @@ from drlctl.runtime.node.features.reports import summarise_outcome
 from tests.support.core.machines import tiny_manifest
 from tests.support.envs.profiles import make_observation
 
-MINE = Scenario(name="mine")
+OWN_SCENARIO = Scenario(name="mine")
 """A scenario with real links, which the shipped profile does not fit."""
 
 MANIFEST = replace(tiny_manifest(), images=ImageInput(decode_s=0.002))
@@ -25,7 +25,7 @@ MANIFEST = replace(tiny_manifest(), images=ImageInput(decode_s=0.002))
 def requests_at(
     times_s: Iterable[float], slowdown: float = 20.0, *, has_edge: bool = True, **seen: object
 ) -> list[Recorded]:
-    """Of a device with one server that has four cores."""
+    """Recorded requests of a device, by default with an edge that has four cores."""
     speeds: dict[Tier, TierSpeed] = {
         "device": TierSpeed(Speed((("fp32", slowdown),), decoding=5.0))
     }

@@ -1,4 +1,4 @@
-"""Regret of the action set of at most 64 candidate decisions, relative to all valid decisions."""
+"""The regret of an action set, relative to all valid decisions."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@ from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.core.topology import TierConfig
-from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from tests.support.envs.busy import busy_scenario
 from tests.support.envs.profiles import NUM_EXAMPLES, make_rich_profile, with_techniques
@@ -44,12 +43,6 @@ def reusing(
         edge_lookup_s_per_byte=EDGE_LOOKUP_S_PER_BYTE,
     )
     return scenario, profile
-
-
-def few(decisions: tuple[Decision, ...], step: int = 7) -> tuple[Decision, ...]:
-    """A few decisions that cover two variants, two exits, all tiers and the codecs."""
-    last = max(decision.exit for decision in decisions)
-    return tuple(decision for decision in decisions if decision.exit == last)[::step]
 
 
 def make_examples() -> Examples:

@@ -14,7 +14,7 @@ from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.support.envs.busy import busy_scenario
 from tests.support.envs.event_driven import with_free_results
 
-MODEL = ConvergenceModel(initial_loss=2.1, least_loss=0.1, excess=0.1)
+CONVERGENCE = ConvergenceModel(initial_loss=2.1, least_loss=0.1, excess=0.1)
 JOB = TrainingJob(
     step_s=0.011,
     up_bytes=40_000,
@@ -24,12 +24,13 @@ JOB = TrainingJob(
     learning_rate=0.1,
     tau=5,
     taus=(5,),
-    convergence=MODEL,
+    convergence=CONVERGENCE,
 )
 SHORT = msgspec.structs.replace(
     JOB, step_s=0.002, up_bytes=3_000, down_bytes=3_000, aggregation_s=0.0, tau=1, taus=(1,)
 )
 LONG = msgspec.structs.replace(JOB, step_s=0.003, up_bytes=400_000, tau=37, taus=(37,))
+BESIDE = msgspec.structs.replace(JOB, taus=(1, 5, 20))
 
 
 def varying() -> Scenario:
@@ -54,9 +55,6 @@ def constant() -> Scenario:
     )
     topology = msgspec.structs.replace(scenario.topology, uplink=uplink)
     return msgspec.structs.replace(scenario, topology=topology, background=BackgroundConfig())
-
-
-BESIDE = msgspec.structs.replace(JOB, taus=(1, 5, 20))
 
 
 def make_job_scenario(num_requests: int = 120) -> Scenario:

@@ -11,7 +11,7 @@ from drlctl.runtime.messages import Breakdown
 from tests.support.experiments.toy_system import SPLIT
 
 OLD_RUN = Path(__file__).parents[2] / "experiments/old_run"
-"""A saved run on `profiled_scenarios.toy_scenario`, with its summary."""
+"""A saved run on `toy_system.toy_scenario`, with its summary."""
 
 
 def make_record(**changes: object) -> Record:

@@ -21,6 +21,8 @@ INFO = RunInfo(
     created_at="2026-01-01T00:00:00+00:00",
     versions={},
 )
+NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
+COSTLIER = [cost + 0.2 for cost in NOISE]
 
 
 def three_seeds(policy: str, costs: list[float], **changes: object) -> list[Record]:
@@ -46,7 +48,3 @@ def summary_of(
     return summarise(
         info, toy_scenario(), tabulate_arms(records), records=records, failures=failures
     )
-
-
-NOISE = [1.0, 1.4, 0.8, 1.2, 1.1, 0.9, 1.3, 0.7] * 5
-DEARER = [cost + 0.2 for cost in NOISE]

@@ -1,6 +1,4 @@
-"""A toy system with a device and an edge as two queues in virtual time, and toy policies, for
-tests.
-"""
+"""A toy system of queues in virtual time, and toy policies for it."""
 
 from __future__ import annotations
 
@@ -233,9 +231,7 @@ class Undecided(Fixed):
 
 
 class Breaking(QueueSystem):
-    """A system that fails during episodes for which `breaks(seed, number of earlier episodes)` is
-    true.
-    """
+    """A system that fails during the episodes for which `breaks(seed)` is true."""
 
     def __init__(self, scenario: Scenario, breaks: Callable[[int], bool]) -> None:
         super().__init__(scenario)

@@ -8,10 +8,7 @@ import msgspec
 
 from drlctl.runtime.core.events import Announced, ConnectionChanged, Send, Source
 from drlctl.runtime.core.routes import Routing
-from drlctl.runtime.messages import (
-    Offer,
-    Rollout,
-)
+from drlctl.runtime.messages import Offer, Rollout
 from drlctl.runtime.node.build import Machine
 from tests.support.core.machines import decision, release_move
 from tests.support.faults import machines

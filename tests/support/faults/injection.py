@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from tests.support.faults.network import DEVICE, EDGE, MAKERS, OTHER, UPSTREAM, Network
 
-REQUESTS, EPISODE_S, LONGEST_FAULT_S, BACK_S = 30, 1.0, 0.5, 1.0
+REQUESTS = 30
+EPISODE_S = 1.0
+LONGEST_FAULT_S = 0.5
+BACK_S = 1.0
 
 
 def break_something(network: Network) -> None:

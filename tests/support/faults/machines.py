@@ -1,6 +1,4 @@
-"""State machines of every kind for a tiny model, and a worker that carries out their instructions
-at once.
-"""
+"""State machines of every kind for a tiny model, and a worker that computes at once."""
 
 from __future__ import annotations
 
@@ -44,13 +42,7 @@ from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.training.common.tasks import Computation, Evaluate, Evaluated, Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalDone, LocalSteps
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.support.core.machines import (
-    CONTROLLER,
-    device_of,
-    make_spec,
-    server_of,
-    tiny_manifest,
-)
+from tests.support.core.machines import CONTROLLER, device_of, make_spec, server_of, tiny_manifest
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 EDGES = ("tcp://a:1", "tcp://b:1")

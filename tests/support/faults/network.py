@@ -1,5 +1,6 @@
-"""A device, two edges, a cloud and a client in virtual time, over a network that loses, delays and
-reorders their messages.
+"""A device, two edges, a cloud and a client in virtual time, over an unreliable network.
+
+The network loses, delays and reorders their messages.
 
 The nodes are the real state machines. Processes can be killed, frozen and started again, and links
 can be cut. Everything follows from one seed. Connections are like those of libzmq: each start of a
@@ -65,10 +66,8 @@ class Process(VirtualNode):
         super().__init__(network.clock, machine)
         self.name, self.peer = name, f"{name} {number}".encode()
         self.alive, self.frozen = True, False
-        self._network, self._worker = (
-            network,
-            Worker(machine.node.spec.tier, network.rng, next(iter(machine.node.models))),
-        )
+        self._network = network
+        self._worker = Worker(machine.node.spec.tier, network.rng, next(iter(machine.node.models)))
         self._missed: list[Event] = []
         self._running: dict[int, Computed] = {}
         """Worker -> the event with which its job will end."""

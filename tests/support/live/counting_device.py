@@ -1,5 +1,4 @@
-"""drlctl's command line with a slow model, in a process that counts the Python calls of all its
-threads.
+"""drlctl's command line with a slow model, which counts the Python calls of all its threads.
 
 SIGUSR1 writes the calls since the previous signal, by source file, to the file $CALLS.
 """
@@ -21,7 +20,9 @@ from drlctl.__main__ import main
 from drlctl.runtime.inference.engine import Engine
 
 MODEL_S = 0.05 if "edge" in sys.argv else 0.3
-"""The edge is slowed too, because the time of a tiny model scatters, and each new speed makes the
+"""The time that is added to each run of the model.
+
+The edge is slowed too, because the time of a tiny model scatters, and each new speed makes the
 device refit its policy.
 """
 calls: defaultdict[str, int] = defaultdict(int)

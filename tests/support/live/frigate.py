@@ -1,4 +1,4 @@
-"""A client that speaks like Frigate's detector plugin."""
+"""A client that speaks like Frigate's detector plugin, and a server for it."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ def plugin_for(address: str) -> Iterator[Plugin]:
 
 @contextlib.contextmanager
 def detector(device: str, timeout_s: float = 9.0, **settings: Any) -> Iterator[Plugin]:
+    """Run a Frigate server for the device at this address, and yield a connected plugin."""
     with Client(device) as client:
         server = FrigateServer(
             FrigateConfig(listen="tcp://127.0.0.1:*", timeout_s=timeout_s, **settings), client

@@ -20,15 +20,23 @@ from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
 from tests.support.live.node_thread import serving
-from tests.support.live.own_models import node
+from tests.support.live.own_models import node_config
 from tests.support.live.raw_http import Healthy
 from tests.support.models.tomato_images import LIMIT_S
 
+IMAGES_PATH = "/v2/models/tomatoes/infer"
+NUMBERS_PATH = "/v2/models/net/infer"
+NET_INPUT = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
+"""The input of the model `net`, without its data."""
+VALID_BODY = {"inputs": [NET_INPUT | {"data": [1, 2, 3]}]}
+"""A valid request for the model `net`."""
+
 
 def device_config(models: dict[str, Path]) -> NodeConfig:
+    """A device with these models and a frame filter."""
     topology = Topology(device=TierConfig(filter=FilterConfig(threshold=2.0, max_age_s=600.0)))
     return replace(
-        node("device", models["tomatoes"]),
+        node_config("device", models["tomatoes"]),
         model_dirs=tuple(map(str, models.values())),
         topology=topology,
     )
@@ -44,12 +52,7 @@ def serving_http(config: NodeConfig) -> Iterator[tuple[str, NodeLoop]]:
         yield urlsplit(frontend.address).netloc, running
 
 
-IMAGES = "/v2/models/tomatoes/infer"
-NUMBERS = "/v2/models/net/infer"
-X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
-
-
-def ask(
+def call_api(
     place: str, path: str, body: Any = None, headers: dict[str, str] | None = None
 ) -> tuple[int, Any]:
     """The status and the JSON of the response. A dict is sent as JSON, and no body by GET."""
@@ -62,9 +65,5 @@ def ask(
         )
         response = connection.getresponse()
         text = response.read()
-        return response.status, json.loads(
-            text[: int(response.getheader(api.JSON_LENGTH, len(text)))]
-        )
-
-
-GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
+        json_length = int(response.getheader(api.JSON_LENGTH, len(text)))
+        return response.status, json.loads(text[:json_length])

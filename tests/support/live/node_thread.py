@@ -13,7 +13,8 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import Frontend, NodeLoop
 
 
-def config(model: Path, topology: Topology | None = None, **more: str) -> NodeConfig:
+def one_model_config(model: Path, topology: Topology | None = None, **more: str) -> NodeConfig:
+    """A device with one model, which it does not preload."""
     return NodeConfig(
         name="device",
         tier="device",

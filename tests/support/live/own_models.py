@@ -20,8 +20,8 @@ INPUTS = np.tile(np.eye(3, dtype=np.float32), (10, 1))
 LABELS = np.arange(30) % 3
 
 
-@pytest.fixture(autouse=True)
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def empty_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A host without models, whose cache and data have separate folders."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DRLCTL_CACHE", raising=False)
@@ -29,10 +29,10 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "data"))
 
 
-def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path:
+def add_net(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path:
     """Add the model `net`, whose class is its largest input.
 
-    Each `order` of its hidden values is as right.
+    Every `order` of its hidden values gives the same predictions.
     """
     model = onnx.parser.parse_model(
         '<ir_version: 8, opset_import: ["": 17]> net (float[1,3] x) => (float[1,3] y)'
@@ -50,7 +50,8 @@ def add(order: tuple[int, ...] = (0, 1, 2), labels: np.ndarray = LABELS) -> Path
     return Path(add_model("net.onnx", ModelOptions(data="net.npz"), ignore_progress).directory)
 
 
-def node(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
+def node_config(tier: Any, folder: Path, upstream: str = "") -> NodeConfig:
+    """A node of this tier that serves the model in `folder`."""
     return NodeConfig(
         name=tier, tier=tier, model_dirs=(str(folder),), upstream=upstream, topology=Topology()
     )

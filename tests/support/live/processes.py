@@ -216,7 +216,7 @@ class Up:
                 "raise ImportError('this is not what drlctl imports')"
             )
 
-        # Which a test may have set.
+        # A test may have changed the cache folder since ENVIRONMENT was read.
         environment = ENVIRONMENT | {"DRLCTL_CACHE": str(get_cache_dir())}
         self.process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, cwd=project

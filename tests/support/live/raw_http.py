@@ -1,4 +1,4 @@
-"""Raw connections and handlers for tests of the HTTP server."""
+"""Raw connections, handlers and a certificate for tests of the HTTP server."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from drlctl.http_server import tls
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import HttpStatus
 
+TOKEN = "a-token"
+LIMIT_S = 30.0
+
 
 async def echo(request: HttpRequest) -> HttpResponse:
+    """Respond with the path, the header `x` and the body. The path /bug raises an error."""
     if request.path == "/bug":
         raise ZeroDivisionError
     body = request.path.encode() + request.headers.get("x", "").encode()
     while part := await request.connection.read(request):
         body += part
     return HttpResponse(body)
-
-
-TOKEN = "a-token"
-LIMIT_S = 30.0
 
 
 class Healthy:

@@ -16,15 +16,15 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError
 from tests.support.live.processes import ENVIRONMENT
 
-
-def run(*arguments: object) -> Result:
-    return CliRunner().invoke(app, list(map(str, arguments)))
-
-
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 LIMIT_S = 60.0
 NO_IMAGE_CODECS = "codecs=[]"
 """A setting that saves seconds, because a release measures each codec on each model."""
+
+
+def invoke_cli(*arguments: object) -> Result:
+    """Run `drlctl ARGUMENTS...` in this process."""
+    return CliRunner().invoke(app, list(map(str, arguments)))
 
 
 def free_address() -> str:
@@ -32,6 +32,7 @@ def free_address() -> str:
 
 
 def environment(home: Path) -> dict[str, str]:
+    """The variables that put a site's and a machine's folder below `home`."""
     return {"DRLCTL_SITE": str(home / "site"), "DRLCTL_MACHINE": str(home / "machine")}
 
 

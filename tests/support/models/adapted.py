@@ -1,4 +1,4 @@
-"""A colour classifier that is added together with a second model."""
+"""A colour classifier and its data set, for tests that add two models to one host."""
 
 from __future__ import annotations
 
@@ -28,6 +28,9 @@ def colours(folder: Path) -> str:
     return str(folder / "colours")
 
 
-def add(folder: Path, name: str, text: str, data: str, order: np.ndarray, **settings: Any) -> None:
+def add_from_text(
+    folder: Path, name: str, text: str, data: str, order: np.ndarray, **settings: Any
+) -> None:
+    """Add and build a model in fp32, from its ONNX text and its weight `order`."""
     options = ModelOptions(name=name, data=data, variants=("fp32",), settings=Settings(**settings))
     build_own(add_spec(str(write(folder, text, order=order)), options))

@@ -37,8 +37,8 @@ def write_classifier(folder: Path) -> Path:
         for layer in range(1, DEPTH)
     ]
     tail = (
-        f"pooled = GlobalAveragePool(r{DEPTH - 1})  flat = Flatten(pooled)  y = Gemm(flat, head,"
-        " bias)"
+        f"pooled = GlobalAveragePool(r{DEPTH - 1})  flat = Flatten(pooled)"
+        "  y = Gemm(flat, head, bias)"
     )
     body = f"c0 = Conv(x, w0)  r0 = Relu(c0)  {'  '.join(layers)}  {tail}"
 

@@ -1,4 +1,4 @@
-"""Small detectors as ONNX files."""
+"""A small detector of red pixels, as an ONNX file."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from drlctl.runtime.models.spec.settings import Settings
 
 EYE = np.eye(3, dtype=np.float32)
 COLOURS = (
-    "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb ="
-    " Flatten(pooled)"
+    "kept = Conv(x, keep)  active = Identity(kept)"
+    "  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"
 )
 """The mean of each channel of the image `x`, as `rgb` [N, 3]."""
 PLAIN = {"mean": (0.0,), "std": (1.0,)}

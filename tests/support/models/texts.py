@@ -1,4 +1,4 @@
-"""Metadata of text models."""
+"""Writes the pooling metadata of a sentence-transformers model."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from typing import Any
 from drlctl.runtime.storage.files import write_atomically
 
 
-def declare(folder: Path, config: dict[str, Any], *further: str) -> None:
+def declare_pooling(folder: Path, config: dict[str, Any], *further: str) -> None:
+    """Declare a transformer, a pooling with this configuration, and further modules."""
     modules = [
         {"type": f"sentence_transformers.models.{name}"}
         for name in ("Transformer", "Pooling", *further)

@@ -35,12 +35,9 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
         (24, {"x": "red", "y": "lime", "z": "blue"}, EYE),
     ):
         folder = tmp_path_factory.mktemp("version")
-        file = write(
-            folder,
-            f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head)"
-            " }",
-            head=head.copy(),
-        )
+        signature = f"(float[1,3,{side},{side}] x) => (float[1,3] y)"
+        body = f"{COLOURS}  y = MatMul(rgb, head)"
+        file = write(folder, f"{signature} {{ {body} }}", head=head.copy())
         options = ModelOptions(
             data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN)
         )

@@ -1,4 +1,4 @@
-"""The traits of a device that runs a policy."""
+"""A manifest, a device's configuration and a job's traits, for tests of a device's policy."""
 
 from __future__ import annotations
 

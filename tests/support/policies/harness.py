@@ -54,20 +54,16 @@ from drlctl.runtime.messages import (
     NodeTelemetry,
     Observation,
     Outcome,
-    Ping,
-    Pong,
     Rollout,
 )
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
-from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.site.site_config import parse_site_config
 from tests.support.core.machines import make_device, tiny_manifest
 from tests.support.envs.profiles import make_observation, make_profile
-from tests.support.live.processes import Asker
 from tests.support.policies.bundles import make_bundle
 
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
@@ -293,27 +289,6 @@ def device_of(supervisor: Supervisor, connection: bytes, holder: Holder | None =
             return [(chunk, pack([np.frombuffer(data[message.offset :][:CHUNK_BYTES], np.uint8)]))]
         supervisor.read(sender, message, at_s)
         return [(supervisor.make_rollout(sender), NO_PAYLOAD)]
-
-    return Harness(exchange)
-
-
-def device_on(asker: Asker) -> Harness:
-    """A device of a running daemon."""
-
-    def exchange(message: Message, _: float) -> list[tuple[Message, Payload]]:
-        asker.send(to_frames(message))
-        if isinstance(message, ChunkQuery):  # another thread answers it
-            responses = [asker.receive_sealed()]
-            while isinstance(responses[-1][0], Rollout):
-                responses.append(asker.receive_sealed())
-            return responses
-
-        asker.send(to_frames(Ping(sequence=1)))
-        return list(
-            itertools.takewhile(
-                lambda response: not isinstance(response[0], Pong), iter(asker.receive_sealed, None)
-            )
-        )
 
     return Harness(exchange)
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.runtime.artifacts.losses import (
-    Evidence,
-)
+from drlctl.runtime.artifacts.losses import Evidence
 from tests.support.core.machines import decision, tiny_manifest
 
 FULL = replace(

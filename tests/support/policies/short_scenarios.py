@@ -13,6 +13,8 @@ from tests.support.envs.jobs import with_job
 from tests.support.envs.profiles import make_profile, make_scenario
 from tests.support.envs.simulated_job import BESIDE
 
+SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
+
 
 def short_scenario(num_requests: int) -> Scenario:
     """The shipped scenario with few requests and constant link rates, for quick simulation."""
@@ -23,9 +25,6 @@ def short_scenario(num_requests: int) -> Scenario:
         topology=msgspec.structs.replace(scenario.topology, uplink=uplink),
         workload=msgspec.structs.replace(scenario.workload, num_requests=num_requests),
     )
-
-
-SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
 
 
 def make_job_scenario() -> Scenario:

@@ -18,7 +18,7 @@ USUAL_COST, MISS_COST = 0.3, 4.0
 
 
 @dataclass
-class Honest:
+class HonestDevice:
     """Has Poisson arrivals, and hears of a turn one report late."""
 
     rate_per_s: float = 20.0
@@ -70,7 +70,9 @@ def idle(*_: object) -> None:
     """A device that is connected, and has no requests."""
 
 
-def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[Verdict, float]:
+def run_canary(
+    devices: list[Device], seed: int = 0, restart_every: int = 0
+) -> tuple[Verdict, float]:
     """The verdict and its time.
 
     `restart_every`: after so many reports, a new Canary with another clock reads the saved state.

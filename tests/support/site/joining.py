@@ -7,14 +7,7 @@ from pathlib import Path
 from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Holder, read_allowed
-from drlctl.runtime.messages import (
-    JoinQuery,
-    Membership,
-    MembershipQuery,
-    Place,
-    Refused,
-    Tier,
-)
+from drlctl.runtime.messages import JoinQuery, Membership, MembershipQuery, Place, Refused, Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.site.registry import Registry
 from drlctl.site.tokens import Token, decode_token, to_sign
@@ -77,6 +70,7 @@ class Site:
         return {holder.name: holder.roles for holder in read_allowed(self.folder / "keys")}
 
 
-def reason(reply: Membership | Refused) -> str:
+def refusal_message(reply: Membership | Refused) -> str:
+    """The message of a reply that must be a refusal."""
     assert isinstance(reply, Refused), reply
     return reply.message

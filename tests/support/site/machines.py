@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.messages import (
-    Membership,
-    Tier,
-)
+from drlctl.runtime.messages import Membership, Tier
 from drlctl.site.machine import Machine
 
 

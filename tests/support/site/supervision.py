@@ -14,18 +14,16 @@ from drlctl.runtime.messages import (
     NodeTelemetry,
     ReleaseView,
 )
-from tests.support.policies.harness import (
-    heuristic_bundle,
-    released,
-)
+from tests.support.policies.harness import heuristic_bundle, released
 
-EMPTY = DeviceReport(
+EMPTY_REPORT = DeviceReport(
     name="d", emulated=False, nodes=(NodeTelemetry(tier="device"),), links=(), ended=()
 )
-OWN = ControllerReport(request_id=1, pid=1, stopping=False)
+CONTROLLER_REPORT = ControllerReport(request_id=1, pid=1, stopping=False)
 
 
-def version(name: str) -> LoadedRelease:
+def release_of_version(name: str) -> LoadedRelease:
+    """A new release whose model has this version."""
     return released(heuristic_bundle(made_at=name), version=name)
 
 
@@ -33,7 +31,8 @@ def number_of(loaded: LoadedRelease) -> int:
     return loaded.release.number
 
 
-def started(present: LoadedRelease) -> Supervisor:
+def start_supervisor(present: LoadedRelease) -> Supervisor:
+    """A supervisor with this release, whose first tick was GATHER_S before time 0."""
     supervisor = Supervisor(present, Metrics(lambda: True))
     supervisor.tick(-GATHER_S)
     return supervisor

@@ -1,5 +1,6 @@
-"""A site in virtual time: the real controller and the machines' real logic, with real files and
-frames, but no sockets and no models.
+"""A site in virtual time, with the real controller and the machines' real logic.
+
+It has real files and frames, but no sockets and no models.
 """
 
 from __future__ import annotations

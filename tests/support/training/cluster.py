@@ -1,5 +1,6 @@
-"""Simulation of a training job in virtual time: real state machines, messages and frames, no
-sockets, and local steps on quadratics.
+"""A training job in virtual time, whose local steps minimise quadratics.
+
+It has real state machines, messages and frames, but no sockets.
 
 Client k's loss is |w - a_k|^2 / 2, so a step from w is w - lr (w - a_k), and expected weights can
 be computed by hand.
@@ -211,10 +212,8 @@ class Node(Ports):
             self.cluster.num_starts += 1
             rng = np.random.default_rng([task.client + 1, self.cluster.num_starts])
             self.masker = Masker(SIZE, rng.bytes)
-        self.exchange, self.server = (
-            UpdateCodec(given, SIZE, SIZE, task.client + 1),
-            Aggregation(given, SIZE, task.role),
-        )
+        self.exchange = UpdateCodec(given, SIZE, SIZE, task.client + 1)
+        self.server = Aggregation(given, SIZE, task.role)
 
         prepared = Prepared(
             number=task.number,

@@ -11,7 +11,7 @@ from drlctl.runtime.training.profile.convergence import ConvergenceModel, PowerL
 from drlctl.runtime.training.profile.recording import Recording
 from tests.support.training.updates import record_of
 
-MODEL = ConvergenceModel(
+CONVERGENCE = ConvergenceModel(
     initial_loss=2.3,
     least_loss=0.1,
     knee_steps=25.0,
@@ -26,8 +26,8 @@ MODEL = ConvergenceModel(
 
 
 def modelled_run(taus: Sequence[int]) -> Recording:
-    """Rounds that follow MODEL."""
-    runs, records = MODEL.start(1), []
+    """Rounds that follow CONVERGENCE."""
+    runs, records = CONVERGENCE.start(1), []
     for number, tau in enumerate(taus, start=1):
         drift, (surface,) = runs.advance(np.array([0]), np.array([tau]), compare=True)
         assert surface is not None
@@ -40,4 +40,4 @@ def modelled_run(taus: Sequence[int]) -> Recording:
                 surface=msgspec.structs.astuple(surface),
             )
         )
-    return Recording(initial_loss=MODEL.initial_loss, rounds=tuple(records))
+    return Recording(initial_loss=CONVERGENCE.initial_loss, rounds=tuple(records))

@@ -1,6 +1,4 @@
-"""Jobs of small networks for digits, as nodes get them, without the time that it takes to build a
-model.
-"""
+"""Jobs of small networks for digits, as nodes get them, but without building a model."""
 
 from __future__ import annotations
 

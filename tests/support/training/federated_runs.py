@@ -1,5 +1,6 @@
-"""Recorded runs of FedAvg in one process: 8x8 digits, a small network, label-skewed clients
-(Dirichlet 0.5).
+"""Recorded runs of FedAvg in one process.
+
+They use 8x8 digits, a small network, and label-skewed clients (Dirichlet 0.5).
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ def evaluate(weights: np.ndarray, hidden_size: int) -> tuple[float, float]:
     flat.from_vector(model, weights)
     with torch.no_grad():
         logits, labels = model(torch.tensor(examples.array[:, 0])), torch.tensor(examples.labels)
-        return functional.cross_entropy(logits, labels).item(), (
-            logits.argmax(1) == labels
-        ).double().mean().item()
+        loss = functional.cross_entropy(logits, labels).item()
+        accuracy = (logits.argmax(1) == labels).double().mean().item()
+    return loss, accuracy
 
 
 def record_run(
@@ -73,11 +74,9 @@ def record_run(
     ]
     aggregator = find_aggregator("fedavg")
     weights: Vector = flat.to_vector(network(hidden_size))
-    state, initial_loss, rounds = (
-        aggregator.start(weights.size),
-        evaluate(weights, hidden_size)[0],
-        [],
-    )
+    state = aggregator.start(weights.size)
+    initial_loss = evaluate(weights, hidden_size)[0]
+    rounds = []
     for number, tau in enumerate(taus):
         began_s = time.perf_counter()
         updates, losses = [], []

@@ -13,17 +13,8 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, make_keys
-from drlctl.runtime.messages import (
-    DataSpec,
-    FitInvite,
-    FitJob,
-    Message,
-)
-from drlctl.runtime.training.common.invitations import (
-    Terms,
-    read_invitation,
-    sign_invitation,
-)
+from drlctl.runtime.messages import DataSpec, FitInvite, FitJob, Message
+from drlctl.runtime.training.common.invitations import Terms, read_invitation, sign_invitation
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
@@ -36,6 +27,7 @@ JOB = FitJob(
 
 
 def participant(keys: Path) -> Participant:
+    """A device named `shop` whose keyring knows TRAINER and EDGE."""
     make_keys(keys)
     allow(keys, "trainer", TRAINER.public, ("trainer",))
     allow(keys, "edge", EDGE.public, ("edge", "peer"))
@@ -58,9 +50,10 @@ def invitation(
     return sign_invitation(Terms(job=job, clients=(client,), signed_at_s=time.time() - age_s), key)
 
 
-def hand(
+def deliver(
     node: Participant, message: Message, at_s: float = 0.0, source: Source = "up", peer: bytes = b""
 ) -> list[Instruction]:
+    """Give a node a message without tensors, and return its instructions."""
     return node.on_message(
         Received(
             source=source, peer=peer, message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s

@@ -1,6 +1,4 @@
-"""A small added model, and three clients with different classes of their own, for tests of jobs on
-own data.
-"""
+"""A small added model, and three clients that each have their own data and classes."""
 
 from __future__ import annotations
 
@@ -59,16 +57,15 @@ def paint_shops(folder: Path) -> dict[str, Path]:
     return {shop: folder / shop for shop in STOCK}
 
 
-def plain_replies(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
+def plain_scores(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
     """A state dict's correct predictions and mean loss on a shop's held-back images."""
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)
     images, labels = plain_examples(folder / "test")
     logits = network.eval()(images)["logits"]
-    return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(
-        logits, labels
-    ).item()
+    num_correct = int((logits.argmax(1) == labels).sum())
+    return num_correct, nn.functional.cross_entropy(logits, labels).item()
 
 
 def plain_examples(folder: Path) -> tuple[torch.Tensor, torch.Tensor]:

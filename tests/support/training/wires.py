@@ -1,5 +1,6 @@
-"""Nodes of one job in one process: real state machines and trainers, ordered messages, and a
-simulated clock.
+"""The nodes of one job in one process, with real state machines and real trainers.
+
+Messages arrive in order, and the clock is simulated.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from drlctl.workflows.jobs.job_scenario import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import daemon, run_joined, use_home
-from tests.support.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_replies
+from tests.support.training.shops import COLOURS, FACTORY, MEAN, STD, paint_shops, plain_scores
 
 DESCRIPTION = (
     "fit.rounds=10",
@@ -103,7 +103,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
     tally = read_rounds("first")[-1].held_back["device"]
     state = load_file(tmp_path / "runs/first/weights.safetensors")
     assert (tally.num_right, tally.loss) == pytest.approx(
-        plain_replies(state, tmp_path / "device-0"), abs=1e-4
+        plain_scores(state, tmp_path / "device-0"), abs=1e-4
     )
     last = read_site_job(site, "shades")
     assert last is not None

@@ -17,7 +17,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.profiles import files, profiling
 from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
 from tests.support.envs.profiles import make_profile
-from tests.support.envs.recordings import MINE
+from tests.support.envs.recordings import OWN_SCENARIO
 
 CONGESTED = load_scenario("congested")
 SHIPPED = load_shipped_profile("digits-cnn")
@@ -116,10 +116,10 @@ def test_a_missing_profile_is_measured_once(
         return make_profile(scenario), None
 
     monkeypatch.setattr(profiling, "profile_live", measure)
-    assert find_pair(MINE) is None
+    assert find_pair(OWN_SCENARIO) is None
     for _ in range(2):
-        assert profiling.ensure_pair(MINE) == (MINE, make_profile(MINE))
-    assert measured == [MINE]
+        assert profiling.ensure_pair(OWN_SCENARIO) == (OWN_SCENARIO, make_profile(OWN_SCENARIO))
+    assert measured == [OWN_SCENARIO]
     printed = capsys.readouterr().err
     assert "does not fit: scenario 'mine' uses the real uplink" in printed
     assert "profile: profiles/digits-cnn.json, measured in 0 s" in printed
@@ -134,8 +134,8 @@ def test_a_measurement_for_one_scenario_replaces_no_other(monkeypatch: pytest.Mo
         profiling, "profile_live", lambda scenario, progress: (make_profile(scenario), None)
     )
     save_profile(SHIPPED, get_profile_path("digits-cnn"))
-    assert profiling.ensure_pair(MINE) == (MINE, make_profile(MINE))
-    assert find_pair(MINE) == (MINE, make_profile(MINE))
+    assert profiling.ensure_pair(OWN_SCENARIO) == (OWN_SCENARIO, make_profile(OWN_SCENARIO))
+    assert find_pair(OWN_SCENARIO) == (OWN_SCENARIO, make_profile(OWN_SCENARIO))
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)
     assert sorted(path.name for path in Path("profiles").iterdir()) == [
         "digits-cnn.json",

@@ -14,17 +14,9 @@ from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from tests.support.envs.busy import busy_scenario
-from tests.support.envs.compiled import (
-    NUM_ENVS,
-    SEEDS,
-    changed,
-    random_actions,
-    run_episode,
-)
+from tests.support.envs.compiled import NUM_ENVS, SEEDS, changed, random_actions, run_episode
 from tests.support.envs.event_driven import with_free_results, without_overheads
-from tests.support.envs.profiles import (
-    make_profile,
-)
+from tests.support.envs.profiles import make_profile
 
 pytestmark = pytest.mark.slow
 

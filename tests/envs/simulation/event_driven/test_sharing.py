@@ -15,13 +15,7 @@ from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Outcome
 from tests.support.envs.busy import without_admission
-from tests.support.envs.event_driven import (
-    EDGE_ONLY,
-    SEED,
-    outcomes_with,
-    steady,
-    with_tier,
-)
+from tests.support.envs.event_driven import EDGE_ONLY, SEED, outcomes_with, steady, with_tier
 from tests.support.envs.profiles import make_profile
 
 FRACTION = 0.6

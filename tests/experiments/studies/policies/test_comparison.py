@@ -12,10 +12,7 @@ from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.studies.policies.comparison import compare, summarise_run
 from drlctl.runtime.errors import InvalidInput
 from tests.support.experiments.comparisons import SCENARIO, make_matchup, make_run
-from tests.support.experiments.toy_system import (
-    Breaking,
-    toy_policies,
-)
+from tests.support.experiments.toy_system import Breaking, toy_policies
 
 pytestmark = pytest.mark.slow
 

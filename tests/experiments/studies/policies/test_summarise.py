@@ -18,7 +18,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
 from drlctl.runtime.storage.files import encode_json, write_json
 from tests.support.experiments.records import make_record
-from tests.support.experiments.summaries import DEARER, INFO, NOISE, summary_of, three_seeds
+from tests.support.experiments.summaries import COSTLIER, INFO, NOISE, summary_of, three_seeds
 from tests.support.experiments.toy_system import DEVICE, EDGE, toy_scenario
 
 POLICY_KEYS = {
@@ -87,7 +87,7 @@ def test_figures_by_hand() -> None:
 def test_promised_keys() -> None:
     """summary.json has all documented keys."""
     data = msgspec.json.decode(
-        encode_json(summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER)))
+        encode_json(summary_of(three_seeds("learned", NOISE), three_seeds("greedy", COSTLIER)))
     )
     assert {"scenario", "policies", "sim_to_live", "versions", "seed", "command"} <= data.keys()
     assert all(
@@ -98,7 +98,7 @@ def test_promised_keys() -> None:
 
 def test_saved_is_loaded(tmp_path: Path) -> None:
     """A summary survives saving and loading, and the error for a corrupt file names it."""
-    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", COSTLIER))
     write_json(tmp_path / "summary.json", summary)
     assert load_summary(tmp_path / "summary.json") == summary
     for bad in (
@@ -132,7 +132,7 @@ def test_a_win_is_paired_and_signed() -> None:
     """A constant paired difference has a zero-width interval, relative to the heuristic's cost."""
     summary = summary_of(
         three_seeds("learned", NOISE),
-        three_seeds("greedy", DEARER),
+        three_seeds("greedy", COSTLIER),
         three_seeds("random", [9.0] * 40),
     )
     comparison = summary.comparison
@@ -141,7 +141,7 @@ def test_a_win_is_paired_and_signed() -> None:
     absolute, relative = comparison.difference.absolute, comparison.difference.relative
     assert relative is not None
     assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
-    assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
+    assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(COSTLIER),) * 2)
     assert list(summary.policies) == ["learned", "greedy", "random"]
     assert write_headline(summary).startswith(
         "learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%)."
@@ -151,7 +151,7 @@ def test_a_win_is_paired_and_signed() -> None:
 def test_a_loss_is_called_one() -> None:
     """If the learned policy costs more, the headline says so."""
     headline = write_headline(
-        summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE))
+        summary_of(three_seeds("learned", COSTLIER), three_seeds("greedy", NOISE))
     )
     assert "loses to the best baseline, greedy" in headline
     assert "cost +19.0%" in headline
@@ -159,7 +159,7 @@ def test_a_loss_is_called_one() -> None:
 
 def test_a_win_over_the_simulators_choice_hides_no_loss() -> None:
     records = [
-        *three_seeds("learned", DEARER),
+        *three_seeds("learned", COSTLIER),
         *three_seeds("greedy", [2 * cost for cost in NOISE]),
         *three_seeds("edge-only", NOISE),
     ]
@@ -188,7 +188,7 @@ def test_noise_is_not_called_a_win() -> None:
 def test_one_episode_of_a_job_decides_nothing() -> None:
     """A single episode with a training job has no interval and no conclusion."""
     job = JobReport(num_rounds=2, num_steps=10, initial_loss=2.0, final_loss=1.5)
-    learned_records = three_seeds("learned", DEARER, job=job, cost_terms={"training": -0.1})
+    learned_records = three_seeds("learned", COSTLIER, job=job, cost_terms={"training": -0.1})
     other_records = three_seeds("greedy", NOISE, job=job, cost_terms={"training": -0.1})
     first = [record for record in (*learned_records, *other_records) if record.seed == 1]
     summary = summary_of(first)
@@ -220,7 +220,7 @@ def test_a_tau_makes_no_other_decision() -> None:
     with_tau = msgspec.structs.replace(EDGE, tau=5)
     summary = summary_of(
         three_seeds("learned", NOISE, decision=with_tau),
-        three_seeds("greedy", DEARER, decision=EDGE),
+        three_seeds("greedy", COSTLIER, decision=EDGE),
     )
     assert summary.comparison is not None
     assert summary.comparison.alike_fraction == 1.0
@@ -231,7 +231,7 @@ def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
     easy = [record for record in three_seeds("edgent", [0.1] * 40) if record.seed == 1]
     failure = EpisodeFailure(policy="edgent", seed=2, error="SystemFailure: died")
     summary = summary_of(
-        three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,)
+        three_seeds("learned", NOISE), three_seeds("greedy", COSTLIER), easy, failures=(failure,)
     )
     assert summary.comparison is not None
     assert summary.comparison.reference == "greedy"
@@ -252,7 +252,7 @@ def test_steal_time_is_a_caveat(steal: float | None, *, is_named: bool) -> None:
     """A caveat names policies with much steal time."""
     summary = summary_of(
         three_seeds("learned", NOISE, host_steal=0.0),
-        three_seeds("greedy", DEARER, host_steal=steal),
+        three_seeds("greedy", COSTLIER, host_steal=steal),
     )
     assert summary.policies["greedy"].host_steal_max == steal
     assert (
@@ -266,7 +266,7 @@ def test_steal_time_is_a_caveat(steal: float | None, *, is_named: bool) -> None:
 
 def test_repeated_episodes_are_counted_and_said() -> None:
     """A caveat has the number of repeated episodes."""
-    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER, attempts=2))
+    summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", COSTLIER, attempts=2))
     assert [summary.policies[name].episodes_repeated for name in ("learned", "greedy")] == [0, 3]
     assert sum("3 episodes were repeated" in line for line in list_caveats(summary)) == 1
 
@@ -288,7 +288,7 @@ def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
 def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
     """Without results of the learned policy, the summary compares the heuristics."""
     summary = summary_of(
-        three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned
+        three_seeds("greedy", NOISE), three_seeds("edge-only", COSTLIER), learned=learned
     )
     assert summary.comparison is None
     assert summary.learned is None
@@ -320,7 +320,7 @@ def test_a_difference_is_the_row_against_the_reference(reference: str | None, si
     The reference has no difference.
     """
     summary = summary_of(
-        three_seeds("greedy", NOISE), three_seeds("learned", DEARER), reference=reference
+        three_seeds("greedy", NOISE), three_seeds("learned", COSTLIER), reference=reference
     )
     assert summary.reference == (reference or "learned")
     differences = {name: policy.difference for name, policy in summary.policies.items()}
@@ -333,7 +333,7 @@ def test_a_difference_is_the_row_against_the_reference(reference: str | None, si
 def test_neither_the_bound_nor_a_fixed_tau_is_the_best_heuristic() -> None:
     """Both may be cheaper than every heuristic."""
     cheap = [three_seeds(name, NOISE) for name in ("learned", "clairvoyant", "learned, tau 5")]
-    comparison = summary_of(*cheap, three_seeds("greedy", DEARER)).comparison
+    comparison = summary_of(*cheap, three_seeds("greedy", COSTLIER)).comparison
     assert comparison is not None
     assert comparison.reference == "greedy"
 

@@ -13,9 +13,9 @@ from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import make_policies_grid
-from tests.support.experiments.summaries import DEARER, NOISE, summary_of, three_seeds
+from tests.support.experiments.summaries import COSTLIER, NOISE, summary_of, three_seeds
 
-SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER))
+SUMMARY = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", COSTLIER))
 
 
 def printed(summary: Summary) -> str:
@@ -47,7 +47,7 @@ def test_the_table_fits_and_begins_with_the_cost(
 def test_unknown_figures_are_not_shown_as_0() -> None:
     """Their cells are empty, and a column of such cells is left out."""
     grid = make_policies_grid(
-        summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", DEARER))
+        summary_of(three_seeds("greedy", NOISE, correct=None), three_seeds("edgent", COSTLIER))
     )
     assert grid.get_column(grid.header.index("accuracy")) == ["", "100.0%"]
     assert {"decide us", "difference"}.isdisjoint(grid.header)
@@ -57,7 +57,7 @@ def test_unknown_figures_are_not_shown_as_0() -> None:
 def test_the_difference_to_a_reference_is_explained() -> None:
     """Each row has its cost minus the reference's, whose own cell is empty."""
     summary = summary_of(
-        three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), reference="greedy"
+        three_seeds("greedy", NOISE), three_seeds("edge-only", COSTLIER), reference="greedy"
     )
     grid = make_policies_grid(summary)
     assert grid.get_column(grid.header.index("difference")) == ["", "+19.0%"]
@@ -72,7 +72,7 @@ def test_a_site_that_loses_is_told_what_it_pays_more() -> None:
         describe_gains(summary_of(three_seeds("learned", own), three_seeds("device-only", other)))[
             0
         ]
-        for own, other in ((NOISE, DEARER), (DEARER, NOISE))
+        for own, other in ((NOISE, COSTLIER), (COSTLIER, NOISE))
     )
     saved = float(re.search(r"learned saves ([\d.]+)% of the cost", cheap)[1])
     more, low, high = map(

@@ -10,13 +10,8 @@ import pytest
 
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Tick
-from drlctl.runtime.messages import (
-    DeviceReport,
-    Observation,
-    Ping,
-    StatusQuery,
-)
-from tests.support.core.idle import run
+from drlctl.runtime.messages import DeviceReport, Observation, Ping, StatusQuery
+from tests.support.core.idle import run_idle
 from tests.support.core.machines import (
     decision,
     make_device,
@@ -42,22 +37,22 @@ def idle(seen: list[Observation]) -> DeviceMachine:
         return decision((0, 3) if observation.nodes[1].reachable else (3, 3))
 
     device = make_device(fallback=decide)
-    run(device, 1.0, 100.0)
+    run_idle(device, 1.0, 100.0)
     return device
 
 
 def test_an_idle_device_sends_a_ping_and_a_report_each_minute() -> None:
     device = make_device(controller=True)
-    run(device, 1.0, 30.0)
-    messages = run(device, 30.0, 630.0)
+    run_idle(device, 1.0, 30.0)
+    messages = run_idle(device, 30.0, 630.0)
     assert Counter(map(type, messages)) == {Ping: 10, DeviceReport: 10}
     assert device.node.peers.up.is_reachable
 
 
 def test_an_idle_device_reports_a_lost_edge_within_a_minute() -> None:
     device = make_device(controller=True)
-    run(device, 1.0, 70.0)
-    run(device, 70.0, 125.0, edge_answers=False)
+    run_idle(device, 1.0, 70.0)
+    run_idle(device, 70.0, 125.0, edge_answers=False)
     (report,) = sent(device.handle(Tick(at_s=125.0, memory_bytes=1)), "controller")
     assert (len(report.nodes), report.is_idle) == (1, True)
 
@@ -68,7 +63,7 @@ def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(
     assert sent(idle.handle(submit(1, 100.0, deadline_s=5.0)), "up")
     assert max(node.age_s for node in seen[0].nodes) < 0.1
     assert seen[0].links[0].age_s <= 5.0
-    assert len(run(idle, 100.0, 101.0)) >= 10
+    assert len(run_idle(idle, 100.0, 101.0)) >= 10
 
 
 @pytest.mark.parametrize(("deadline_s", "waits_s"), [(1.0, 0.5), (3.0, 1.5), (100.0, 4.0)])
@@ -89,7 +84,7 @@ def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(
     idle.handle(received(StatusQuery(request_id=0), at_s=100.0))
     # Only the edge's system has answered.
     idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))
-    run(idle, 100.0, 100.001, edge_answers=has_answered)
+    run_idle(idle, 100.0, 100.001, edge_answers=has_answered)
     out = idle.handle(submit(1, 100.001, deadline_s=0.05))
     assert sent(out, "up")
     assert bool(runs(out)) != has_answered

@@ -14,14 +14,7 @@ from drlctl.runtime.core.events import Send
 from drlctl.runtime.messages import Observation, Result, Span, Submit, TensorSpec
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.support.core.machines import (
-    LOGITS,
-    decision,
-    make_device,
-    received,
-    runs,
-    tiny_manifest,
-)
+from tests.support.core.machines import LOGITS, decision, make_device, received, runs, tiny_manifest
 
 
 @pytest.fixture

@@ -9,13 +9,7 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.topology import Topology
-from drlctl.runtime.messages import (
-    Decision,
-    DeviceReport,
-    Observation,
-    Outcome,
-    StartEpisode,
-)
+from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, StartEpisode
 from drlctl.runtime.node.features.releases import HeldRelease
 from tests.support.core.devices import EARLY, ON_DEVICE, FixedPolicy
 from tests.support.core.machines import (

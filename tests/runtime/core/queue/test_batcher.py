@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.support.core.queue_simulation import KEY, Arrival, OneModelQueue, run, simulate
+from tests.support.core.queue_simulation import KEY, Arrival, OneModelQueue, job_with_id, simulate
 
 OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
@@ -40,7 +40,9 @@ def offer(
     """Offer jobs of 1 s for these tenants, numbered in order."""
     for number, (tenant, key) in enumerate(jobs, first_id):
         assert (
-            queue.offer_job(run(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key)
+            queue.offer_job(
+                job_with_id(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key
+            )
             is None
         )
 
@@ -145,7 +147,7 @@ def test_nothing_is_held_while_other_work_waits() -> None:
     queue = make_queue(max_batch=3, max_hold_s=0.5)
     offer(queue, [("a", KEY)])
     assert start(queue) == []
-    queue.offer_job(run(1), 9.0, math.inf, at_s=0.25, tenant="b")
+    queue.offer_job(job_with_id(1), 9.0, math.inf, at_s=0.25, tenant="b")
     assert start(queue, 0.25) == [0]
 
 

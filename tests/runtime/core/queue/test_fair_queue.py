@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.core.queue.capacity import Capacity
 from drlctl.runtime.core.queue.fair_queue import FairQueue, Lane, Waiting
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from tests.support.core.queue_simulation import Arrival, Fate, OneModelQueue, run, simulate
+from tests.support.core.queue_simulation import Arrival, Fate, OneModelQueue, job_with_id, simulate
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 WEIGHTS = st.sampled_from([0.25, 0.5, 1.0, 2.0, 4.0])
@@ -247,7 +247,7 @@ def test_no_lane_starves(jobs: list[Arrival], weights: dict[str, float], credit_
 def waiting(order: int, tenant: str, seconds: float) -> Waiting:
     """A job with only a duration."""
     return Waiting(
-        job=run(order),
+        job=job_with_id(order),
         capacity=Capacity(),
         tenant=tenant,
         work_s=seconds,
@@ -322,7 +322,7 @@ def test_expected_wait_is_exact_when_nobody_else_comes(
     """The expected waiting time is exact if no other job arrives."""
     queue = OneModelQueue(1000, tenancy(weights, credit_s))
     for number, (seconds, name) in enumerate(jobs):
-        queue.offer_job(run(number), seconds, 1e9, at_s=0.0, tenant=name)
+        queue.offer_job(job_with_id(number), seconds, 1e9, at_s=0.0, tenant=name)
 
     at_s, seconds_of = 0.0, dict(enumerate(seconds for seconds, _ in jobs))
     for _ in range(data.draw(st.integers(0, len(jobs)), label="done before")):
@@ -333,7 +333,7 @@ def test_expected_wait_is_exact_when_nobody_else_comes(
     queue.start(at_s)
     name = data.draw(st.sampled_from("abc"), label="tenant")
     offered_at_s, expected_s = at_s, queue.estimate_wait_s(name, at_s)
-    queue.offer_job(run(1000), 1.0, 1e9, at_s=at_s, tenant=name)
+    queue.offer_job(job_with_id(1000), 1.0, 1e9, at_s=at_s, tenant=name)
     running = max(
         0.0, queue.backlog_s(at_s) - sum(backlog.backlog_s for backlog in queue.list_backlogs())
     )
@@ -353,12 +353,12 @@ def test_expected_wait_counts_a_credit() -> None:
     """The expected waiting time includes the credit's effect."""
     queue = OneModelQueue(1000, tenancy({"a": 1, "b": 1, "c": 1}, 2.0))
     for number in range(9):
-        queue.offer_job(run(number), 1.0, 1e9, at_s=0.0, tenant="a")
+        queue.offer_job(job_with_id(number), 1.0, 1e9, at_s=0.0, tenant="a")
     for at_s in range(6):
         queue.finished()
         queue.start(float(at_s))
     for number in (10, 11):
-        queue.offer_job(run(number), 1.0, 1e9, at_s=5.5, tenant="b")
+        queue.offer_job(job_with_id(number), 1.0, 1e9, at_s=5.5, tenant="b")
     assert queue.estimate_wait_s("c", 5.5) == 0.5 + 1.0
 
 
@@ -366,11 +366,11 @@ def test_expected_wait_counts_a_credit() -> None:
 def test_debts_do_not_outlive_a_busy_period(credit_s: float, first: int) -> None:
     """After an idle period, previous service counts only up to the other tenant's credit."""
     queue = OneModelQueue(10, tenancy({"a": 1, "b": 1}, credit_s))
-    queue.offer_job(run(0), 50.0, 1e9, at_s=0.0, tenant="a")
+    queue.offer_job(job_with_id(0), 50.0, 1e9, at_s=0.0, tenant="a")
     queue.start(0.0)
     queue.finished()
     for number, name in enumerate("abb"):
-        queue.offer_job(run(number + 1), 1.0, 1e9, at_s=60.0, tenant=name)
+        queue.offer_job(job_with_id(number + 1), 1.0, 1e9, at_s=60.0, tenant=name)
 
     order = []
     for _ in range(2):

@@ -13,7 +13,14 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TenantBacklog
 from tests.support.core.fifo_queue import FifoQueue
-from tests.support.core.queue_simulation import KEY, Arrival, Fate, OneModelQueue, run, simulate
+from tests.support.core.queue_simulation import (
+    KEY,
+    Arrival,
+    Fate,
+    OneModelQueue,
+    job_with_id,
+    simulate,
+)
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")), admission=False)
@@ -51,7 +58,7 @@ def test_jobs_that_keep_their_place_are_served_in_order(
         if kind == "offer":
             (left_s,) = rest
             assert isinstance(left_s, float)
-            job = run(number)
+            job = job_with_id(number)
             assert plain.offer(job, seconds, at_s + left_s) == (
                 queue.offer_job(job, seconds, at_s + left_s, at_s=at_s, keeps_place=True) is None
             )
@@ -199,7 +206,7 @@ def test_refusals_say_why() -> None:
     queue = OneModelQueue(4, TenancyConfig(tenants=tenants))
 
     def offer(tenant: str, expected_s: float, left_s: float) -> Refusal | None:
-        return queue.offer_job(run(0), expected_s, left_s, at_s=0.0, tenant=tenant)
+        return queue.offer_job(job_with_id(0), expected_s, left_s, at_s=0.0, tenant=tenant)
 
     assert reason(offer("z", 1.0, 99.0)) == "unknown_tenant"
     assert reason(offer("b", 3.0, 99.0)) == "rate"
@@ -220,7 +227,9 @@ def test_tenants_objective_refuses_before_its_deadline() -> None:
     """A job is refused if it would miss the tenant's latency objective."""
     tenancy = TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=2.5),))
     queue = OneModelQueue(10, tenancy)
-    assert [reason(queue.offer_job(run(number), 1.0, 1e9, at_s=0.0)) for number in range(3)] == [
+    assert [
+        reason(queue.offer_job(job_with_id(number), 1.0, 1e9, at_s=0.0)) for number in range(3)
+    ] == [
         None,
         None,
         "wait",
@@ -230,26 +239,26 @@ def test_tenants_objective_refuses_before_its_deadline() -> None:
 def test_expired_jobs_are_not_charged() -> None:
     """A tenant is not charged for expired jobs."""
     queue = OneModelQueue(10, TWO)
-    queue.offer_job(run(0), 1.0, 1e9, at_s=0.0, tenant="a")
-    queue.offer_job(run(1), 5.0, 0.5, at_s=0.0, tenant="b")
-    queue.offer_job(run(2), 1.0, 1e9, at_s=0.0, tenant="a")
-    queue.offer_job(run(3), 5.0, 1e9, at_s=0.0, tenant="b")
-    assert queue.start(0.0) == ([run(0)], [])
+    queue.offer_job(job_with_id(0), 1.0, 1e9, at_s=0.0, tenant="a")
+    queue.offer_job(job_with_id(1), 5.0, 0.5, at_s=0.0, tenant="b")
+    queue.offer_job(job_with_id(2), 1.0, 1e9, at_s=0.0, tenant="a")
+    queue.offer_job(job_with_id(3), 5.0, 1e9, at_s=0.0, tenant="b")
+    assert queue.start(0.0) == ([job_with_id(0)], [])
     queue.finished()
-    assert queue.start(1.0) == ([run(3)], [run(1)])
+    assert queue.start(1.0) == ([job_with_id(3)], [job_with_id(1)])
 
 
 def test_clearing_begins_anew() -> None:
     """Clearing resets rate limits and shares, so that episodes are reproducible."""
     tenants = (TenantConfig(name="a", rate_s_per_s=0.1, burst_s=5.0), TenantConfig(name="b"))
     queue = OneModelQueue(10, TenancyConfig(tenants=tenants))
-    queue.offer_job(run(0), 5.0, math.inf, at_s=0.0, tenant="a")
+    queue.offer_job(job_with_id(0), 5.0, math.inf, at_s=0.0, tenant="a")
     queue.start(0.0)
-    assert reason(queue.offer_job(run(1), 5.0, math.inf, at_s=0.0, tenant="a")) == "rate"
+    assert reason(queue.offer_job(job_with_id(1), 5.0, math.inf, at_s=0.0, tenant="a")) == "rate"
     queue.clear_waiting()
     assert queue.backlog_s(1.0) == 4.0
     for number, tenant in enumerate("ab", 2):
-        assert queue.offer_job(run(number), 5.0, math.inf, at_s=1.0, tenant=tenant) is None
+        assert queue.offer_job(job_with_id(number), 5.0, math.inf, at_s=1.0, tenant=tenant) is None
 
     queue.finished()
-    assert queue.start(5.0) == ([run(2)], [])
+    assert queue.start(5.0) == ([job_with_id(2)], [])

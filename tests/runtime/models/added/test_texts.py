@@ -21,7 +21,7 @@ from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from tests.support.models.onnx_files import arrays, predictions, write
-from tests.support.models.texts import declare
+from tests.support.models.texts import declare_pooling
 
 TABLE = np.array([[50, 50], [1, -2], [4, -8], [-2, -5]], np.float32)
 """The vector of each token. 0 is the padding."""
@@ -51,7 +51,7 @@ def write_encoder(folder: Path) -> str:
 def test_a_file_gets_the_declared_pooling_without_its_padding(
     config: dict[str, Any], expected: list[float], tmp_path: Path
 ) -> None:
-    declare(tmp_path, config)
+    declare_pooling(tmp_path, config)
     spec = add_spec(write_encoder(tmp_path), ModelOptions())
     assert (spec.prediction_type, spec.reading.outputs) == ("embedding", (1,))
     outputs = wrap_onnx_model(read_graph(Path(str(spec.graph))))([IDS, np.sign(IDS)])
@@ -77,7 +77,7 @@ def test_without_a_mask_all_tokens_count() -> None:
 def test_a_pooling_that_would_not_be_the_makers_is_refused(
     config: dict[str, Any], further: list[str], tmp_path: Path
 ) -> None:
-    declare(tmp_path, config, *further)
+    declare_pooling(tmp_path, config, *further)
     file = write_encoder(tmp_path)
     with pytest.raises(InvalidModel, match="--prediction-type tensors"):
         add_spec(file, ModelOptions())
@@ -105,7 +105,7 @@ class Encoder(nn.Module):
 def test_a_module_of_the_hub_is_pooled_at_any_length(
     *, has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    declare(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
+    declare_pooling(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')
     monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched(tmp_path, None))
     monkeypatch.setattr(hub, "_load_transformers", lambda *_: Encoder())

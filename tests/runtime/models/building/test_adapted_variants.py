@@ -22,7 +22,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
-from tests.support.models.adapted import BODY, SIGNATURE, add, colours
+from tests.support.models.adapted import BODY, SIGNATURE, add_from_text, colours
 from tests.support.models.onnx_files import EYE, PLAIN, arrays, predictions, write
 
 pytestmark = [
@@ -183,7 +183,7 @@ def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_p
         "(float[1,7,7,3] last) => (float[1,3] shares) { x = Transpose<perm=[0,3,1,2]>(last)"
         f"  {BODY}  shares = Softmax(y) }}"
     )
-    add(
+    add_from_text(
         tmp_path,
         "odd",
         odd,
@@ -219,9 +219,9 @@ def test_models_for_tables_can_be_variants_but_only_of_their_like(tmp_path: Path
     rows = np.tile(EYE, (8, 1))
     data = arrays(tmp_path, x=rows, labels=rows.argmax(axis=1))
     text = "(float[N,3] x) => (float[N,3] y) { y = MatMul(x, order) }"
-    add(tmp_path, "table", text, data, 2 * EYE)
-    add(tmp_path, "swapped", text, data, EYE, classes=("0", "2", "1"))
-    add(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE)
+    add_from_text(tmp_path, "table", text, data, 2 * EYE)
+    add_from_text(tmp_path, "swapped", text, data, EYE, classes=("0", "2", "1"))
+    add_from_text(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE)
     file = write(tmp_path, text, order=3 * EYE)
     np.testing.assert_allclose(
         predictions(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][

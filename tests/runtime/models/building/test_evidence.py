@@ -28,12 +28,12 @@ from drlctl.runtime.models.quantise.graph_variants import VARIANTS
 from drlctl.workflows.modelling.building import report
 from tests.support.models.evidence import (
     BLUE,
-    BOTH,
+    BOTH_VARIANTS,
     RED,
     TRUNK,
     TRUNK_WEIGHTS,
     add_with_images,
-    draw,
+    draw_noise,
 )
 from tests.support.models.onnx_files import EYE, add, arrays, predictions, write
 from tests.support.policies.bundles import pretrained_bundle
@@ -116,7 +116,7 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     engine = add_classifier(
-        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+        tmp_path, [draw_noise(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
     )
     evidence = engine.manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (0, 25), (
@@ -131,7 +131,7 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(
 
 def test_only_measured_choices_are_offered(tmp_path: Path) -> None:
     manifest = add_classifier(
-        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+        tmp_path, [draw_noise(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
     ).manifest
     codecs = 'codecs=["jpeg75", "webp30/2", "fp16"]'
     for setting in (DEGRADE, 'lossy.always=["all"]'):
@@ -144,7 +144,7 @@ def test_a_copied_folder_still_says_that_it_had_no_labels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = add_classifier(
-        tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
+        tmp_path, [draw_noise(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
     )
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "other host"))
     assert not registry.is_unlabelled(engine.manifest.model)
@@ -157,7 +157,9 @@ def test_the_usual_class_does_not_hide_a_blind_variant(
     tmp_path: Path, break_int8: Callable[..., None]
 ) -> None:
     break_int8("head", 1, 0)
-    images = [draw(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)]
+    images = [
+        draw_noise(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)
+    ]
     evidence = add_classifier(tmp_path, images).manifest.evidence
     assert "agrees with the full model on only 0%" in evidence["int8"].flaw
     assert not evidence["fp16-codec"].flaw, "its few examples are those that count"
@@ -165,7 +167,7 @@ def test_the_usual_class_does_not_hide_a_blind_variant(
 
 
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
-    engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
+    engine = add_classifier(tmp_path, [draw_noise(seed) for seed in range(40)])
     assert "only 0 examples" in engine.manifest.evidence["int8"].flaw
     assert not list_choices(tmp_path, DEGRADE)
     assert list_choices(tmp_path, 'lossy.always=["int8"]') == {"int8"}
@@ -173,7 +175,9 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
     for number, lamp in enumerate((RED, BLUE)):
         assert {
             outputs[0].argmax()
-            for outputs in predictions(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")
+            for outputs in predictions(
+                engine, [draw_noise(99, lamp).transpose(2, 0, 1)[None]], "int8"
+            )
         } == {number}
 
 
@@ -201,7 +205,7 @@ def test_each_kind_of_prediction_has_evidence_that_can_fail(
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
     classes = None if prediction == "embedding" else ("a", "b", "c")
     evidence = add(
-        file, unlabelled=sample, variants=BOTH, prediction_type=prediction, classes=classes
+        file, unlabelled=sample, variants=BOTH_VARIANTS, prediction_type=prediction, classes=classes
     ).manifest.evidence["int8"]
     assert evidence.num_examples >= 20
     assert (evidence.agreement < 0.8) == is_broken
@@ -212,7 +216,7 @@ def test_frames_without_objects_are_no_evidence(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     engine = add_detector(
-        tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",)
+        tmp_path, [draw_noise(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",)
     )
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
@@ -244,7 +248,7 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
     break_int8(*fault)
     engine = add_detector(
         tmp_path,
-        [draw(seed, lamp) for seed in range(30) for lamp in (RED, None)],
+        [draw_noise(seed, lamp) for seed in range(30) for lamp in (RED, None)],
         boxes="yolov8",
         classes=("lamp",),
     )
@@ -255,13 +259,13 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
 
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(
-        tmp_path, [draw(seed, RED) for seed in range(20)], prediction_type="tensors"
+        tmp_path, [draw_noise(seed, RED) for seed in range(20)], prediction_type="tensors"
     )
     assert engine.manifest.evidence["int8"].flaw, (
         "a constant would give all predictions of this sample"
     )
     assert not list_choices(tmp_path, DEGRADE)
-    for outputs in predictions(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
+    for outputs in predictions(engine, [draw_noise(99, RED).transpose(2, 0, 1)[None]], "int8"):
         assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
 
 
@@ -281,7 +285,7 @@ def test_small_values_count_in_an_output_of_unknown_meaning(
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, 8), np.float32))
     evidence = add(
-        file, unlabelled=sample, variants=BOTH, prediction_type="tensors"
+        file, unlabelled=sample, variants=BOTH_VARIANTS, prediction_type="tensors"
     ).manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
 
@@ -314,7 +318,7 @@ def test_int8_without_a_quantised_layer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layer_choice, "MIN_FLOPS", 1e9)
-    manifest = add_classifier(tmp_path, [draw(seed) for seed in range(12)]).manifest
+    manifest = add_classifier(tmp_path, [draw_noise(seed) for seed in range(12)]).manifest
     assert list(manifest.variants) == ["fp32"]
     assert "no int8 variant, because no layer gains time from integers" in manifest.notes
 
@@ -323,7 +327,7 @@ def test_a_variant_that_gives_nan_is_left_out(
     tmp_path: Path, break_int8: Callable[..., None]
 ) -> None:
     break_int8("bias", 0, np.nan)
-    manifest = add_classifier(tmp_path, [draw(0)]).manifest
+    manifest = add_classifier(tmp_path, [draw_noise(0)]).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any("no int8 variant, because it fails on an example" in note for note in manifest.notes)
 
@@ -343,6 +347,6 @@ def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(
         )
 
     monkeypatch.setattr(Engine, "run", lose_tensors)
-    manifest = add_classifier(tmp_path, [draw(0, RED)]).manifest
+    manifest = add_classifier(tmp_path, [draw_noise(0, RED)]).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any("change its output" in note for note in manifest.notes)

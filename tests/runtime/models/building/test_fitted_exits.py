@@ -25,7 +25,7 @@ from tests.support.models.evidence import (
     TRUNK,
     TRUNK_WEIGHTS,
     add_with_images,
-    draw,
+    draw_noise,
 )
 from tests.support.models.graphs import run_each
 from tests.support.models.onnx_files import add, write
@@ -117,7 +117,11 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(
     )
     head = np.float32([[40, -40], [-40, 40], [0, 0]])[:, -size:]
     engine = add_lamps(
-        tmp_path, tail, size, [draw(seed, (RED, BLUE)[seed % 2]) for seed in range(450)], head=head
+        tmp_path,
+        tail,
+        size,
+        [draw_noise(seed, (RED, BLUE)[seed % 2]) for seed in range(450)],
+        head=head,
     )
     manifest = engine.manifest
     assert len(manifest.exit_ends) == 2, manifest.notes
@@ -125,7 +129,7 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(
     evidence = manifest.evidence["exit 0"]
     assert evidence.num_changed == 0
     assert 280 < evidence.num_examples <= 300, "the other 150 have fitted and calibrated the exit"
-    batch = np.float32([draw(1000, RED), draw(1001, BLUE)]).transpose(0, 3, 1, 2) / 255
+    batch = np.float32([draw_noise(1000, RED), draw_noise(1001, BLUE)]).transpose(0, 3, 1, 2) / 255
     (expected,) = ort.InferenceSession(tmp_path / "net.onnx").run(None, {"x": batch})
     assert not manifest.variants["fp32"].exit_thresholds, "a cascade takes their place"
     assert [bool(checks) for checks in manifest.variants["fp32"].checks] == [True, False]
@@ -146,7 +150,7 @@ def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: 
         tmp_path,
         "flat = Flatten(maps)  y = MatMul(flat, head)",
         2,
-        list(map(draw, range(450))),
+        list(map(draw_noise, range(450))),
         head=head,
     ).manifest
     assert len(manifest.exit_ends) == 1

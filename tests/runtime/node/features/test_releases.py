@@ -39,7 +39,7 @@ from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.support.core.devices import ON_DEVICE, ON_EDGE, FixedPolicy, tell
+from tests.support.core.devices import ON_DEVICE, ON_EDGE, FixedPolicy, tell_as_controller
 from tests.support.core.exact_site import ExactSite
 from tests.support.core.machines import (
     CONTROLLER,
@@ -85,9 +85,9 @@ def with_both(
     node: Machine, policies: tuple[FixedPolicy | None, FixedPolicy | None] = (None, None)
 ) -> Machine:
     """The node uses FIRST, and holds SECOND as the candidate."""
-    assert of_kind(LoadRelease, tell(node, Rollout(present=FIRST, candidate=SECOND))) == [
-        LoadRelease(ref=FIRST)
-    ]
+    assert of_kind(
+        LoadRelease, tell_as_controller(node, Rollout(present=FIRST, candidate=SECOND))
+    ) == [LoadRelease(ref=FIRST)]
     assert of_kind(LoadRelease, node.handle(loaded(FIRST, OLD, policies[0]))) == [
         LoadRelease(ref=SECOND)
     ]
@@ -141,7 +141,7 @@ def second(node: Machine, at_s: float) -> list[Instruction]:
 def test_a_request_gets_the_version_that_it_names_and_hears_whose_turn_it_is() -> None:
     device = device_with_both()
     assert answer(device, 1, OLD.version)[1].next_version == ""
-    tell(device, CANDIDATES_TURN)
+    tell_as_controller(device, CANDIDATES_TURN)
     (found,) = device.handle(received(ManifestQuery(request_id=1, model="tiny"), at_s=1.0))
     assert msgspec.json.decode(bytes(found.payload.frames[0]), type=Manifest).version == NEW.version
     assert (
@@ -171,7 +171,7 @@ def test_a_request_gets_the_version_that_it_names_and_hears_whose_turn_it_is() -
 
 def test_a_turn_ends_without_the_controller() -> None:
     device = device_with_both()
-    tell(device, CANDIDATES_TURN)
+    tell_as_controller(device, CANDIDATES_TURN)
     assert [answer(device, number, "")[0] for number in range(MAX_TURN_REQUESTS + 1)] == [
         NEW_KEY
     ] * MAX_TURN_REQUESTS + ["tiny"]
@@ -182,7 +182,9 @@ def test_a_request_keeps_its_version_through_a_change_and_a_late_client_is_told_
 ):
     device = device_with_both(ON_EDGE)
     assert sent(ask(device, 1, OLD.version), "up")[0].version == OLD.version
-    assert of_kind(KeepRelease, tell(device, Rollout(present=SECOND))) == [KeepRelease(ref=SECOND)]
+    assert of_kind(KeepRelease, tell_as_controller(device, Rollout(present=SECOND))) == [
+        KeepRelease(ref=SECOND)
+    ]
     assert sent(ask(device, 2, OLD.version, 1.1), "up")[0].version == OLD.version, (
         "a busy client has not heard of it yet"
     )
@@ -215,7 +217,10 @@ def test_an_edge_keeps_a_version_while_a_late_device_needs_it() -> None:
     edge = edge_with_both()
     assert edge.node.collect_telemetry(1.0)[0].other_versions == (NEW.version,)
     second(edge, 1.0)
-    assert sent(tell(edge, Rollout(present=SECOND)), "controller")[0].release.present == 2
+    assert (
+        sent(tell_as_controller(edge, Rollout(present=SECOND)), "controller")[0].release.present
+        == 2
+    )
     for number in range(1, 4):
         at_s = number * (LINGER_S - 1)
         assert not of_kind(DropModel, second(edge, at_s))
@@ -230,7 +235,7 @@ def test_an_edge_keeps_a_version_while_a_late_device_needs_it() -> None:
 def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_rarely() -> None:
     device = make_device(controller=True, policy=FixedPolicy("a"))
     tried_at_s = []
-    tell(device, Rollout(present=SECOND))
+    tell_as_controller(device, Rollout(present=SECOND))
     device.handle(ReleaseLoaded(ref=SECOND, error="no space" + "!" * 1000, at_s=1.0))
     for at_s in range(2, 200):
         if of_kind(LoadRelease, second(device, at_s)):
@@ -250,8 +255,8 @@ def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_
 
 def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
     edge = edge_with_both()
-    tell(edge, Rollout(present=FIRST, candidate=THIRD))
-    assert of_kind(CancelLoad, tell(edge, Rollout(present=SECOND)))
+    tell_as_controller(edge, Rollout(present=FIRST, candidate=THIRD))
+    assert of_kind(CancelLoad, tell_as_controller(edge, Rollout(present=SECOND)))
     out = edge.handle(ReleaseLoaded(ref=THIRD, error="stopped", at_s=1.0))
     assert (of_kind(LoadRelease, out), edge.node.get_feature(Releases).view.error) == (
         [LoadRelease(ref=SECOND)],
@@ -270,7 +275,7 @@ def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
 )
 def test_limits_apply_before_their_release_is_loaded(limits: bytes, *, is_sent: bool) -> None:
     device = device_with_both(ON_EDGE)
-    tell(device, Rollout(present=FIRST, candidate=THIRD, limits=limits))
+    tell_as_controller(device, Rollout(present=FIRST, candidate=THIRD, limits=limits))
     assert bool(sent(ask(device, 1, ""), "up")) == is_sent
 
 
@@ -292,7 +297,7 @@ def test_an_input_that_fits_only_the_present_version_is_reported_against_the_can
     version: str, *, is_unfit: bool
 ) -> None:
     device = device_with_both()
-    tell(device, CANDIDATES_TURN)
+    tell_as_controller(device, CANDIDATES_TURN)
     submit = Submit(
         request_id=1, model="tiny", deadline_s=60.0, version=version, is_second_choice=True
     )

@@ -48,7 +48,6 @@ from tests.support.core.machines import (
 )
 from tests.support.core.reuse import (
     LOOK_S,
-    ask,
     caching_device,
     caching_node,
     compute_on_device,
@@ -57,6 +56,7 @@ from tests.support.core.reuse import (
     outcome_of,
     result_of,
     settle,
+    submit_image,
     work_of,
     worked,
 )
@@ -149,7 +149,7 @@ def test_the_same_image_again_is_answered_by_the_device_at_once() -> None:
     """A repeated image is answered from the device's cache, without compute and transfer."""
     device = caching_device()
     first = compute_on_device(device, 1, 1.0, image())
-    out = settle(device, ask(2, 2.0, image(), decision((3, 3))))
+    out = settle(device, submit_image(2, 2.0, image(), decision((3, 3))))
     second = outcome_of(out)
     assert (first.reused, first.reused_at) == ("no", None)
     assert (second.reused, second.reused_at) == ("cache-exact", "device")
@@ -206,7 +206,12 @@ def test_a_hit_on_the_edge_is_not_stored_on_the_device() -> None:
     device = caching_device()
     for request_id in (1, 2):
         assert (
-            len(sent(settle(device, ask(request_id, request_id, image(), decision((0, 3)))), "up"))
+            len(
+                sent(
+                    settle(device, submit_image(request_id, request_id, image(), decision((0, 3)))),
+                    "up",
+                )
+            )
             == 1
         )
         spans = (Span(dwell_s=0.01, reuse_s=0.004),)
@@ -226,7 +231,9 @@ def test_the_cache_is_searched_after_the_decision() -> None:
     """The cache is searched after the decision, which is part of the key."""
     device = caching_device(asks=True)
     for request_id in (1, 2):
-        (asked,) = sent(settle(device, ask(request_id, float(request_id), image())), "down")
+        (asked,) = sent(
+            settle(device, submit_image(request_id, float(request_id), image())), "down"
+        )
         assert isinstance(asked, Observation)
         assert asked.num_in_flight == 0
         out = device.handle(
@@ -246,7 +253,7 @@ def test_the_cache_is_searched_after_the_decision() -> None:
 def test_an_early_decision_is_ignored() -> None:
     """A decision that arrives before the observation was sent is ignored."""
     device = caching_device(asks=True)
-    (inspect,) = device.handle(ask(1, 1.0, image()))
+    (inspect,) = device.handle(submit_image(1, 1.0, image()))
     assert (
         device.handle(received(Decided(request_id=1, decision=decision((3, 3))), at_s=1.0001)) == []
     )
@@ -270,7 +277,9 @@ def test_every_difference_in_the_key_is_a_miss() -> None:
     ]
     for at_s in (1.0, 3.0):
         for index, (tensor, chosen, tenant) in enumerate(asked):
-            out = settle(device, ask(index, at_s + 0.2 * index, tensor, chosen, tenant=tenant))
+            out = settle(
+                device, submit_image(index, at_s + 0.2 * index, tensor, chosen, tenant=tenant)
+            )
             for run in runs(out):
                 device.handle(worked(run, at_s + 0.2 * index, exit=chosen.exit))
             assert len(runs(out)) == (at_s == 1.0)
@@ -284,19 +293,22 @@ def test_every_difference_in_the_key_is_a_miss() -> None:
 def test_the_key_of_raw_inputs_ignores_cuts() -> None:
     """For raw inputs, the key does not depend on the cuts."""
     device = caching_device()
-    settle(device, ask(1, 1.0, image(), decision((0, 3))))
+    settle(device, submit_image(1, 1.0, image(), decision((0, 3))))
     device.handle(
         received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up")
     )
     assert (
-        outcome_of(settle(device, ask(2, 2.0, image(), decision((3, 3))))).reused == "cache-exact"
+        outcome_of(settle(device, submit_image(2, 2.0, image(), decision((3, 3))))).reused
+        == "cache-exact"
     )
 
 
 def test_tenants_travel_up() -> None:
     """Work for the edge has the client's tenant."""
     device = caching_device()
-    (up,) = sent(settle(device, ask(1, 1.0, image(), decision((0, 3)), tenant="someone")), "up")
+    (up,) = sent(
+        settle(device, submit_image(1, 1.0, image(), decision((0, 3)), tenant="someone")), "up"
+    )
     assert isinstance(up, Work)
     assert up.tenant == "someone"
 
@@ -307,10 +319,15 @@ def test_an_early_exits_answer_is_remembered_as_that_exits() -> None:
     early = msgspec.structs.replace(decision((3, 3)), early_exit=True)
     first = outcome_of(
         device.handle(
-            worked(runs(settle(device, ask(1, 1.0, image(), early)))[0], 1.0, OTHER_LOGITS, exit=0)
+            worked(
+                runs(settle(device, submit_image(1, 1.0, image(), early)))[0],
+                1.0,
+                OTHER_LOGITS,
+                exit=0,
+            )
         )
     )
-    second = outcome_of(settle(device, ask(2, 2.0, image(), early)))
+    second = outcome_of(settle(device, submit_image(2, 2.0, image(), early)))
     assert (first.exit, first.prediction) == (second.exit, second.prediction) == (0, 0)
     assert second.reused == "cache-exact"
 
@@ -319,7 +336,7 @@ def test_a_fresh_request_is_computed_and_not_remembered() -> None:
     """A `fresh` request uses no cache on any node."""
     device = caching_device()
     compute_on_device(device, 1, 1.0, image())
-    out = device.handle(ask(2, 2.0, image(), decision((0, 3)), fresh=True))
+    out = device.handle(submit_image(2, 2.0, image(), decision((0, 3)), fresh=True))
     (up,) = sent(out, "up")
     assert isinstance(up, Work)
     assert up.fresh
@@ -347,7 +364,7 @@ def test_a_similar_image_is_served_within_the_bound_only(
     """A similar image is a hit only within the distance bound."""
     device = caching_device(CacheConfig(max_distance=max_distance))
     compute_on_device(device, 1, 1.0, image(3))
-    out = settle(device, ask(2, 2.0, image(200), decision((3, 3))))
+    out = settle(device, submit_image(2, 2.0, image(200), decision((3, 3))))
     assert (outcome_of(out).reused if kind != "no" else len(runs(out))) == (
         kind if kind != "no" else 1
     )
@@ -426,7 +443,7 @@ def test_a_known_answer_does_not_come_after_the_deadline() -> None:
     """If the inspection ends after the deadline, the request fails."""
     device = caching_device()
     compute_on_device(device, 1, 1.0, image())
-    (inspect,) = device.handle(ask(2, 2.0, image(), decision((3, 3))))
+    (inspect,) = device.handle(submit_image(2, 2.0, image(), decision((3, 3))))
     assert isinstance(inspect, Inspect)
     outcome = outcome_of(device.handle(looked(inspect, 3.5)))
     assert (outcome.status, outcome.reused) == ("deadline", "no")
@@ -456,9 +473,10 @@ def test_answers_age() -> None:
     device = caching_device(CacheConfig(ttl_s=5.0))
     compute_on_device(device, 1, 1.0, image())
     assert (
-        outcome_of(settle(device, ask(2, 5.0, image(), decision((3, 3))))).reused == "cache-exact"
+        outcome_of(settle(device, submit_image(2, 5.0, image(), decision((3, 3))))).reused
+        == "cache-exact"
     )
-    assert len(runs(settle(device, ask(3, 7.0, image(), decision((3, 3)))))) == 1
+    assert len(runs(settle(device, submit_image(3, 7.0, image(), decision((3, 3)))))) == 1
 
 
 def test_a_budget_of_nothing_keeps_nothing() -> None:
@@ -477,7 +495,7 @@ def test_an_episode_begins_with_nothing_remembered(node: str) -> None:
         device = caching_device()
         compute_on_device(device, 1, 1.0, image())
         device.handle(start)
-        assert len(runs(settle(device, ask(2, 3.0, image(), decision((3, 3)))))) == 1
+        assert len(runs(settle(device, submit_image(2, 3.0, image(), decision((3, 3)))))) == 1
         assert counters(device, 4.0)["cache_stored"] == 1
     else:
         edge = caching_node()
@@ -493,7 +511,7 @@ def test_without_a_cache_nothing_is_looked_at() -> None:
         assert [
             type(item)
             for item in device.handle(
-                ask(request_id, request_id, image(), decision((3, 3)), stream="door")
+                submit_image(request_id, request_id, image(), decision((3, 3)), stream="door")
             )
         ] == [Run]
         device.handle(worked(a_run(request_id), request_id))
@@ -514,7 +532,7 @@ def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
     """
     device = caching_device(None, filter=FILTER)
     first = compute_on_device(device, 1, 1.0, image(100), stream="door")
-    out = settle(device, ask(2, 2.0, image(101), stream="door"))
+    out = settle(device, submit_image(2, 2.0, image(101), stream="door"))
     second = outcome_of(out)
     assert (second.status, second.reused, second.reused_at, second.decision) == (
         "ok",
@@ -553,14 +571,14 @@ def test_the_settings_of_an_older_release_are_not_laxer_than_the_last_order(
     device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
     compute_on_device(device, 1, 1.0, image(100), stream="door")
     device.node.limits = read_limits(ordered)
-    out = settle(device, ask(2, 2.0, image(101), decision((3, 3)), stream="door"))
+    out = settle(device, submit_image(2, 2.0, image(101), decision((3, 3)), stream="door"))
     assert ("no" if runs(out) else outcome_of(out).reused) == reused
 
 
 def test_a_frame_is_compared_with_processed_ones_only() -> None:
     """A failed frame is no reference for later ones."""
     device = caching_device(None, filter=FILTER)
-    (run,) = runs(settle(device, ask(1, 1.0, image(100), decision((3, 3)), stream="door")))
+    (run,) = runs(settle(device, submit_image(1, 1.0, image(100), decision((3, 3)), stream="door")))
     device.handle(msgspec.structs.replace(worked(run, 1.0), error="broken"))
     assert compute_on_device(device, 2, 2.0, image(100), stream="door").reused == "no"
     assert counters(device, 3.0)["filter_first"] == 2
@@ -571,7 +589,10 @@ def test_an_episode_begins_with_no_frame_known() -> None:
     device = caching_device(None, filter=FILTER)
     compute_on_device(device, 1, 1.0, image(100), stream="door")
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.5), at_s=2.0))
-    assert len(runs(settle(device, ask(2, 3.0, image(100), decision((3, 3)), stream="door")))) == 1
+    assert (
+        len(runs(settle(device, submit_image(2, 3.0, image(100), decision((3, 3)), stream="door"))))
+        == 1
+    )
 
 
 def test_similar_hits_do_not_answer_unchanged_frames() -> None:
@@ -581,11 +602,13 @@ def test_similar_hits_do_not_answer_unchanged_frames() -> None:
     device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
     compute_on_device(device, 1, 1.0, image(3))
     assert (
-        outcome_of(settle(device, ask(2, 2.0, image(200), decision((3, 3)), stream="door"))).reused
+        outcome_of(
+            settle(device, submit_image(2, 2.0, image(200), decision((3, 3)), stream="door"))
+        ).reused
         == "cache-similar"
     )
     assert counters(device, 2.5)["filter_first"] == 1
-    settle(device, ask(3, 3.0, image(200), decision((3, 3)), stream="door"))
+    settle(device, submit_image(3, 3.0, image(200), decision((3, 3)), stream="door"))
     assert counters(device, 3.5)["filter_first"] == 2
 
 
@@ -617,7 +640,9 @@ def test_a_hit_is_always_the_response_that_was_computed_for_that_input(
             continue
 
         response = np.array([[level, 1.5, 0.5]], dtype=np.float32)
-        out = settle(device, ask(request_id, at_s, image(level), decision((3, 3)), tenant=tenant))
+        out = settle(
+            device, submit_image(request_id, at_s, image(level), decision((3, 3)), tenant=tenant)
+        )
         assert (runs(out) == []) is ((level, tenant) in known)
         outcome = finish(device, out, at_s, response, fails=ending == "fail")
         if outcome.status == "ok":

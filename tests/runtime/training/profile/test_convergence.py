@@ -13,7 +13,7 @@ import pytest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.convergence_fit import compute_relative_errors, fit, predict
-from tests.support.training.convergence import MODEL, modelled_run
+from tests.support.training.convergence import CONVERGENCE, modelled_run
 
 
 def last_loss(taus: Sequence[int]) -> float:
@@ -34,7 +34,7 @@ def test_the_same_steps_bring_less_in_long_rounds() -> None:
 
 def test_runs_are_independent() -> None:
     """A round changes only the runs that it names."""
-    runs = MODEL.start(3)
+    runs = CONVERGENCE.start(3)
     runs.advance(np.array([0, 2]), np.array([5, 50]))
     assert runs.loss.tolist() == pytest.approx([last_loss([5]), 2.3, last_loss([50])])
 
@@ -51,7 +51,7 @@ def test_runs_are_independent() -> None:
 )
 def test_impossible_models_are_refused(change: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig):
-        ConvergenceModel(**msgspec.structs.asdict(MODEL) | change)
+        ConvergenceModel(**msgspec.structs.asdict(CONVERGENCE) | change)
 
 
 def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
@@ -59,7 +59,9 @@ def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
     fitted = fit([modelled_run([2] * 30 + [80] * 6), modelled_run([40] * 6 + [5] * 30)])
     assert compute_relative_errors(fitted, [modelled_run([15] * 30)]).max() < 0.03
     for law, known in zip(
-        (fitted.drift_odds, *fitted.surface), (MODEL.drift_odds, *MODEL.surface), strict=True
+        (fitted.drift_odds, *fitted.surface),
+        (CONVERGENCE.drift_odds, *CONVERGENCE.surface),
+        strict=True,
     ):
         assert law.at(15, 0.5) == pytest.approx(known.at(15, 0.5), rel=0.05)
 
@@ -67,7 +69,7 @@ def test_a_fit_to_modelled_runs_predicts_other_taus() -> None:
 def test_predictions_are_the_rounds_one_by_one() -> None:
     """Also for several runs of different lengths."""
     runs = [modelled_run([1] * 3), modelled_run([9, 2] * 6)]
-    for run, losses in zip(runs, predict(MODEL, runs), strict=True):
+    for run, losses in zip(runs, predict(CONVERGENCE, runs), strict=True):
         np.testing.assert_allclose(losses, run.list_losses())
 
 
