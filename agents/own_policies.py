@@ -64,7 +64,7 @@ class CheckedPolicy:
             raise InvalidInput(f"{name}: {exc}") from exc
         except Exception as exc:
             raise InvalidInput(
-                f"{name}(decisions, action set) raised {type(exc).__name__}: {exc}"
+                f"{name}(decisions, action_set) raised {type(exc).__name__}: {exc}"
             ) from exc
         if not callable(getattr(self.inner, "decide", None)):
             raise InvalidInput(

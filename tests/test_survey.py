@@ -6,6 +6,7 @@ Rows that differ only in `--technique` run as one command, so that they share it
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 import shlex
@@ -96,8 +97,12 @@ def load_records() -> dict[str, list[Record]]:
 
 def test_each_technique_has_a_command_and_each_command_a_test() -> None:
     assert not [name for name in SURVEY if name not in read_table()]
-    text = Path(__file__).read_text(encoding="utf-8")
-    assert not [command for command in read_commands() if f"run({json.dumps(command)}" not in text]
+    nodes = ast.walk(ast.parse(Path(__file__).read_bytes()))
+    runs = [
+        node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == "run"
+    ]
+    tested = {call.args[0].value for call in runs if isinstance(call.args[0], ast.Constant)}
+    assert not set(read_commands()) - tested
 
 
 @pytest.mark.long

@@ -158,7 +158,7 @@ import drlctl
 
 
 class First:
-    def __init__(self, decisions: drlctl.CostModel, action set: drlctl.CostModel) -> None:
+    def __init__(self, decisions: drlctl.CostModel, action_set: drlctl.CostModel) -> None:
         self.decision = action_set.decisions[0]
 
     def decide(self, observation: drlctl.Observation) -> drlctl.Decision:

@@ -24,7 +24,7 @@ from drlctl.runtime.messages import Decision
 class Fixed:
     name = "fixed"
     cuts = (0, 7)
-    def __init__(self, decisions, action set): pass
+    def __init__(self, decisions, action_set): pass
     def reset(self, seed): pass
     def decide(self, observation):
         return Decision(model=observation.model, variant="int8", cuts=self.cuts, exit=2)
@@ -32,8 +32,8 @@ class Fixed:
 class Wrong(Fixed):
     cuts = (0, 9)
 
-def nothing(decisions, action set): return None
-def broken(decisions, action set, more): return None
+def nothing(decisions, action_set): return None
+def broken(decisions, action_set, more): return None
 """
 
 

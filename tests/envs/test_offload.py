@@ -333,7 +333,7 @@ def test_the_vectorised_environment_follows_gymnasium() -> None:
 
 
 @pytest.mark.slow
-def test_a_image_of_each_step(cost_model: CostModel) -> None:
+def test_an_image_of_each_step(cost_model: CostModel) -> None:
     """`render` returns an array, whose content changes with the decisions; without a render mode it
     returns nothing.
     """

@@ -82,7 +82,10 @@ def keep_messages(folder: Path) -> None:
         message, tensors = from_frames(frames)
         kept.append(
             KeptMessage(
-                type(message).__name__, list(map(bytes, frames)), plain(message), plain(tensors)
+                message.__struct_config__.tag,
+                list(map(bytes, frames)),
+                plain(message),
+                plain(tensors),
             )
         )
     write_lines(folder / "messages.json", KeptMessages(WIRE_VERSION, NOTICE, kept))

@@ -37,7 +37,7 @@ class KeptMessages(msgspec.Struct):
 
 class KeptPredictions(msgspec.Struct):
     version: str
-    image: bytes
+    image: bytes = msgspec.field(name="picture")
     outputs: dict[str, list[float]]
     """By variant."""
 
@@ -62,7 +62,7 @@ def plain(value: object) -> Any:
     sent without a name.
     """
     if isinstance(value, msgspec.Struct):
-        fields = msgspec.structs.asdict(value).items()
+        fields = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
         return {name: plain(part) for name, part in fields if part is not msgspec.UNSET}
     if isinstance(value, np.ndarray):
         return {

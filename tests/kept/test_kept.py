@@ -95,7 +95,7 @@ def test_every_kind_of_message_has_a_kept_sample() -> None:
         PRESENT / "messages.json", KeptMessages, "kept messages", fix="run `make kept`"
     )
     assert {message.kind for message in kept.messages} == {
-        kind.__name__ for kind in Message.__args__
+        kind.__struct_config__.tag for kind in Message.__args__
     }, "run `make kept`"
     assert kept.protocol == WIRE_VERSION, "run `make kept`"
 
@@ -109,7 +109,7 @@ def test_messages_have_their_values(folder: Path) -> None:
             refused.append(sample.frames)
             continue
         message, tensors = from_frames(sample.frames)
-        assert type(message).__name__ == sample.kind
+        assert message.__struct_config__.tag == sample.kind
         assert_only_grown(message, sample.values, sample.kind)
         assert_only_grown(tensors, sample.tensors, f"tensors of {sample.kind}")
 

@@ -242,7 +242,7 @@ def test_deeply_nested_manifests_are_refused(path: Path) -> None:
     [
         ({"schema": 1}, "schema"),
         ({"feature_schema": "somethingelse"}, "features"),
-        ({"action_set_digest": "0" * 64}, "action set"),
+        ({"catalogue_digest": "0" * 64}, "action set"),
         ({"weights_sha256": "0" * 64}, "corrupt"),
     ],
 )

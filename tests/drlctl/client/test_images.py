@@ -68,14 +68,14 @@ def test_every_kind_of_image(tmp_path: Path, mode: str) -> None:
     assert load_drawing(path, SPEC)[0, 0, 32, 32] > 200
 
 
-def test_an_empty_sheet_is_a_image(tmp_path: Path) -> None:
+def test_an_empty_sheet_is_an_image(tmp_path: Path) -> None:
     """An empty image is accepted."""
     Image.new("L", (50, 30), 255).save(tmp_path / "x.png")
     assert load_drawing(tmp_path / "x.png", SPEC).max() == 0
 
 
 @pytest.mark.parametrize("content", [b"", b"not an image", b"\x89PNG\r\n\x1a\n" + b"\0" * 40])
-def test_what_is_not_a_image_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_what_is_not_an_image_is_refused(tmp_path: Path, content: bytes) -> None:
     """A file that is no image raises an error that names it."""
     (tmp_path / "x.png").write_bytes(content)
     with pytest.raises(InvalidImage, match=r"x\.png"):

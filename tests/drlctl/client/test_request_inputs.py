@@ -191,7 +191,7 @@ def as_png(image: Image.Image, **options: Any) -> bytes:
     ],
 )
 @pytest.mark.parametrize("shape", [(30, 50, 3), (8, 8, 3), (3, 2, 3), (20, 9, 4), (20, 9, 1)])
-def test_a_image_in_memory_gives_the_pixels_that_nodes_decode_from_its_file(
+def test_an_image_in_memory_gives_the_pixels_that_nodes_decode_from_its_file(
     spec: ImageInput, shape: tuple[int, int, int]
 ) -> None:
     model = msgspec.structs.replace(PHOTOS, images=spec)

@@ -473,7 +473,7 @@ def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 @pytest.mark.long
-def test_the_live_page_answers_a_image_and_another_page_cannot(
+def test_the_dashboard_answers_an_image_and_another_page_cannot(
     running: Any, frontend: str, browser: Any
 ) -> None:
     page = browser.new_page()

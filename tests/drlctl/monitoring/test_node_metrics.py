@@ -123,7 +123,7 @@ def test_every_metric_has_values() -> None:
     assert expected <= names
 
 
-def test_a_node_without_a_upstream_node_has_no_link() -> None:
+def test_a_node_without_an_upstream_node_has_no_link() -> None:
     """And one that has lost it says so."""
     assert "drlctl_node_upstream_up{}" not in samples(health_of(make_node("cloud", upstream=False)))
     edge = make_node("edge")
@@ -136,7 +136,7 @@ def test_every_event_is_counted_somewhere() -> None:
     """The list of events has no name that the nodes do not use."""
     text = "\n".join(
         path.read_text()
-        for folder in ("node", "protocol", "inference")
+        for folder in ("node", "core", "inference")
         for path in (RUNTIME / folder).rglob("*.py")
     )
     known = {name.removeprefix("cache_").removeprefix("refused_") for name in EVENTS}

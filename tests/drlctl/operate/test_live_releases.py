@@ -402,7 +402,7 @@ def test_a_changed_release_is_refused(site: Path) -> None:
     path = site / "releases" / "1.json"
     signers = Keyring(site / "keys").read_signers()
     assert ReleaseFolder(site).read(1, signers).release.number == 1
-    path.write_bytes(path.read_bytes().replace(b'"policy_spec":""', b'"policy_spec":"random"'))
+    path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
     (site / "releases/1.spare").unlink()
     with pytest.raises(InvalidRelease, match="was changed"):
         ReleaseFolder(site).read(1, signers)

@@ -41,7 +41,7 @@ from drlctl.runtime.messages import Decision
 pathlib.Path(__file__).with_suffix(".ran").touch()
 
 class Own:
-    def __init__(self, decisions, action set):
+    def __init__(self, decisions, action_set):
         self.ended = []
         self.slowest_s = max(decisions.edge_s)
 

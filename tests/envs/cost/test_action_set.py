@@ -260,7 +260,7 @@ def test_impossible_requests_are_refused() -> None:
         build_action_set(MODEL, samples=0)
 
 
-def test_a_cost_model_without_the_usual_members_has_a_action_set() -> None:
+def test_a_cost_model_without_the_usual_members_has_an_action_set() -> None:
     """An action set can be built if none of the required members exists."""
     remote = MODEL.restrict(
         [d for d in MODEL.decisions if d.variant == "int8" and d.cuts[0] < MODEL.exit_ends[d.exit]][

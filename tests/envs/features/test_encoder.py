@@ -25,6 +25,7 @@ from drlctl.envs.features.encoder import (
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 from drlctl.runtime.messages import Observation, Trends
+from drlctl.runtime.profiling.profile import Cores
 from tests.support.envs.observations import to_observation
 from tests.support.envs.profiles import make_fixed_scenario, make_observation, make_profile
 
@@ -392,3 +393,17 @@ def test_the_state_summarises_the_alternatives() -> None:
             assert state[STATE[name]] == pytest.approx(
                 np.arcsinh(20 * among.min(initial=BOUND)) / 2, abs=1e-5
             ), name
+
+
+def test_more_cores_lower_the_load_of_a_machine() -> None:
+    """The device computes four requests at once. The edge has eight cores, and uses two for each."""
+    cores = (Cores(4), Cores(8, speedup=2.0), Cores())
+    observation = make_observation(trends=Trends(num_requests=50, gap_s=0.5, recent_gap_s=0.5))
+    loads = [CANDIDATE[name] for name in ("device_load", "edge_load", "uplink_load")]
+
+    single = ENCODER.encode_one(observation).candidates[0][:, loads]
+    encoder = Encoder(msgspec.structs.replace(MODEL, tier_cores=cores))
+    several = encoder.encode_one(observation).candidates[0][:, loads]
+
+    assert single.max(axis=0).min() > 0
+    np.testing.assert_allclose(several, single * [1 / 4, 2 / 8, 1], rtol=1e-6)

@@ -14,8 +14,8 @@ from tests.support.envs.job_views import TRAITS, VIEW
 from tests.support.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
-    "7": [167.43163, 15419.82, 324.28533],
-    "7+job": [223.24054, 15419.82, 324.28533, 101.55345, 27.974076],
+    "8": [166.32691, 15370.093, 316.85012],
+    "8+job": [221.47734, 15370.093, 316.85012, 100.71717, 27.974076],
 }
 """Schema -> a checksum of each array.
 

@@ -109,7 +109,7 @@ def test_grey_images_are_known_by_their_headers(tmp_path: Path, mode: str, *, gr
 
 
 @pytest.mark.slow
-def test_a_image_that_unpacks_to_too_much_is_refused_by_its_header(tmp_path: Path) -> None:
+def test_an_image_that_unpacks_to_too_much_is_refused_by_its_header(tmp_path: Path) -> None:
     """An image with too many pixels is refused before it is decoded."""
     Image.new("1", (MAX_PIXELS // 1000 + 1, 1000)).save(tmp_path / "x.png")
     with pytest.raises(InvalidImage, match=f"at most {MAX_PIXELS}"):
@@ -147,7 +147,7 @@ def test_files_are_decoded_when_they_are_read() -> None:
     assert images[1].shape == (1, 3, 20, 20)
     chosen = images[np.array([1, 0])]
     np.testing.assert_array_equal(np.asarray(chosen)[1], images[0])
-    with pytest.raises(InvalidImage, match="10 bytes"):
+    with pytest.raises(InvalidImage, match="8 bytes"):
         images[2]
 
 
@@ -233,7 +233,7 @@ def test_a_thin_image_is_never_enlarged_beyond_the_frame(
     assert max(map(max, sizes)) <= 224
 
 
-def test_a_image_of_endless_rows_is_refused() -> None:
+def test_an_image_of_endless_rows_is_refused() -> None:
     """Each row costs memory, however short it is."""
     Image.new("1", (1, 70_000)).save(content := io.BytesIO(), "PNG")
     with pytest.raises(InvalidImage, match="65535 on a side"):

@@ -297,9 +297,9 @@ def make_observation(**changes: object) -> Observation:
             raise TypeError(f"an observation has no {name!r}")
         target[field or name] = value
 
-    top["nodes"] = tuple(msgspec.convert(node, NodeView) for node in nodes.values())
-    top["links"] = tuple(msgspec.convert(link, LinkView) for link in links.values())
-    return msgspec.convert(top, Observation, from_attributes=True)
+    top["nodes"] = tuple(NodeView(**node) for node in nodes.values())
+    top["links"] = tuple(LinkView(**link) for link in links.values())
+    return Observation(**top)
 
 
 def _variant(

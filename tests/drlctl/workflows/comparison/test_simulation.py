@@ -313,8 +313,8 @@ OWN_GREEDY = """
 from drlctl.agents.heuristics.greedy import Greedy
 
 class Own:
-    def __init__(self, decisions, action set):
-        self.decide = Greedy(action set).decide
+    def __init__(self, decisions, action_set):
+        self.decide = Greedy(action_set).decide
 """
 
 

@@ -38,7 +38,7 @@ def flawless(profile: Profile) -> Profile:
 
 
 @pytest.mark.slow
-def test_noisy_versions_of_a_image_share_its_prediction() -> None:
+def test_noisy_versions_of_an_image_share_its_prediction() -> None:
     """With a distance bound, noisy versions of an image reuse its prediction."""
     scenario = steady(10.0, num_requests=NUM, **NOISY)
     for distance, similar in ((24, True), (None, False)):

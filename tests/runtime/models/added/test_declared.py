@@ -170,13 +170,13 @@ def test_a_single_sigmoid_with_exchanged_classes_has_no_accuracy(tmp_path: Path)
     ("last", "prediction_type"), [("Sigmoid", "class"), ("Identity", "tensors")]
 )
 def test_without_labels_only_a_sigmoid_makes_one_number_a_class(
-    last: str, prediction: str, tmp_path: Path
+    last: str, prediction_type: str, tmp_path: Path
 ) -> None:
     assert (
         add_spec(
             str(write_redness(tmp_path, last)), ModelOptions(unlabelled=paint(tmp_path, red="red"))
         ).prediction_type
-        == prediction
+        == prediction_type
     )
 
 

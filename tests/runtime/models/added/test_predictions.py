@@ -88,7 +88,7 @@ def test_answers_of_every_kind_have_a_quality(
 def test_a_kind_that_does_not_fit_is_refused(
     *,
     factory: str,
-    prediction: str,
+    prediction_type: str,
     error: type[DrlctlError],
     message: str,
     options: ModelOptions,
@@ -99,7 +99,9 @@ def test_a_kind_that_does_not_fit_is_refused(
         build_spec(
             add_spec(
                 f"{NETWORKS}:{factory}",
-                msgspec.structs.replace(options, settings=Settings(prediction_type=prediction)),
+                msgspec.structs.replace(
+                    options, settings=Settings(prediction_type=prediction_type)
+                ),
             ),
             tmp_path,
         )

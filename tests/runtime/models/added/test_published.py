@@ -214,13 +214,13 @@ def test_sound(tmp_path: Path) -> None:
     ],
 )
 def test_the_architecture_gives_the_prediction(
-    architecture: str, keys: dict[str, Any], prediction: str, boxes: str | None, tmp_path: Path
+    architecture: str, keys: dict[str, Any], prediction_type: str, boxes: str | None, tmp_path: Path
 ) -> None:
     settings, _ = read(
         tmp_path, {CONFIG: {"architectures": [architecture], "id2label": PETS, **keys}}
     )
-    assert (settings.prediction_type, settings.boxes) == (prediction, boxes)
-    assert settings.classes == (None if prediction == "tensors" else ("cat", "dog"))
+    assert (settings.prediction_type, settings.boxes) == (prediction_type, boxes)
+    assert settings.classes == (None if prediction_type == "tensors" else ("cat", "dog"))
 
 
 def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,10 +250,12 @@ def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         ({"task": "classify", "imgsz": "[64, 64]"}, "class", None, "crop"),
     ],
 )
-def test_ultralytics(keys: dict[str, str], prediction: str, boxes: str | None, fit: str) -> None:
+def test_ultralytics(
+    keys: dict[str, str], prediction_type: str, boxes: str | None, fit: str
+) -> None:
     settings, _ = merge(read_published_settings(None, YOLO | keys))
-    assert (settings.prediction_type, settings.boxes, settings.fit) == (prediction, boxes, fit)
-    assert settings.classes == (None if prediction == "tensors" else ("cat", "o'clock"))
+    assert (settings.prediction_type, settings.boxes, settings.fit) == (prediction_type, boxes, fit)
+    assert settings.classes == (None if prediction_type == "tensors" else ("cat", "o'clock"))
 
 
 @pytest.mark.parametrize(

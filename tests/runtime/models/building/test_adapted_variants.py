@@ -121,7 +121,7 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
     ],
 )
 def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
-    tmp_path: Path, shape: str, tail: str, prediction: str, reason: str
+    tmp_path: Path, shape: str, tail: str, prediction_type: str, reason: str
 ) -> None:
     text = (
         f"(float[1,3,16,16] x) => (float[{shape}] y) {{ a = Conv(x, same)  b = Relu(a)  {tail} }}"
@@ -131,7 +131,7 @@ def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
         file,
         unlabelled=colours(tmp_path),
         variants=("fp32", "fp32-8"),
-        settings=Settings(prediction_type=prediction),
+        settings=Settings(prediction_type=prediction_type),
     ).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any(reason in note for note in manifest.notes), manifest.notes

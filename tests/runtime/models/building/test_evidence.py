@@ -189,7 +189,7 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
 def test_each_kind_of_prediction_has_evidence_that_can_fail(
     tmp_path: Path,
     break_int8: Callable[..., None],
-    prediction: str,
+    prediction_type: str,
     shape: tuple[int, ...],
     *,
     is_broken: bool,
@@ -203,9 +203,13 @@ def test_each_kind_of_prediction_has_evidence_that_can_fail(
         last=2 * EYE,
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
-    classes = None if prediction == "embedding" else ("a", "b", "c")
+    classes = None if prediction_type == "embedding" else ("a", "b", "c")
     evidence = add(
-        file, unlabelled=sample, variants=BOTH_VARIANTS, prediction_type=prediction, classes=classes
+        file,
+        unlabelled=sample,
+        variants=BOTH_VARIANTS,
+        prediction_type=prediction_type,
+        classes=classes,
     ).manifest.evidence["int8"]
     assert evidence.num_examples >= 20
     assert (evidence.agreement < 0.8) == is_broken

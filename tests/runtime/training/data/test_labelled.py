@@ -67,7 +67,7 @@ def test_a_class_has_the_number_of_the_job_and_every_image_is_used(
         ]
 
 
-def test_a_image_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
+def test_an_image_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
     before, after = (
         read_labelled(own(paint(tmp_path, CLASSES, count)), IMAGES).held_back for count in (10, 20)
     )
