@@ -6,7 +6,7 @@ rate. Prices are multiples of the cost of a miss.
 
 A budget holds for a period that begins at any time: spending stops when the last period has used it
 up. So that the first period is not spent at once, the time before it counts as spent evenly. A
-device that must be in time keeps a reserve for when it misses deadlines.
+device that must be on time keeps a reserve for when it misses deadlines.
 
 Source: Neely, Stochastic Network Optimization, 2010, chapter 4 (virtual queues). The compiled
 simulator compiles this module.
@@ -21,50 +21,90 @@ from drlctl.runtime.messages.goals import GoalName, Goals, GoalState, GoalView
 from drlctl.runtime.messages.telemetry import MAX_PRICE
 
 NUM_SLOTS = 30
-"""Parts of a period, such as the days of a month."""
-USABLE_SHARE, LAST_SHARE = 0.98, 0.04
-"""Spending stops at `USABLE_SHARE` of a budget, because requests may still be in flight.
+"""The number of slots in which a period is counted, such as the days of a month.
 
-Over the `LAST_SHARE` of the budget before that point, the price rises to its maximum.
+A window covers up to two slots more than its period, so with few slots old spending would count
+for much too long. Saved ledgers have this many slots too.
 """
-STEADY_PACE, CAREFUL_PACE, RESERVE_PACE = 0.9, 0.75, 6.0
-"""The rates at which debt is paid off, in budgets per period.
+USABLE_SHARE = 0.98
+"""Spending stops at this share of a budget. The rest is for requests that are still in flight."""
+LAST_SHARE = 0.04
+"""Over this share of a budget before the stop, the price rises to its maximum.
 
-`STEADY_PACE` applies without the goal `in_time`, and `CAREFUL_PACE` with it. At the highest price
-of a miss, `RESERVE_PACE` times the budget's reserve is added to `CAREFUL_PACE`.
+So the policy saves before the device has to stop. A much larger share would raise the price even
+while the device spends at `STEADY_PACE`.
+"""
+STEADY_PACE = 0.9
+"""The rate at which debt is paid off without the goal `in_time`, in budgets per period.
+
+It is a little below `USABLE_SHARE` - `LAST_SHARE`, so that steady spending stays clear of the stop.
+A much lower pace would leave the budget unused.
+"""
+CAREFUL_PACE = 0.75
+"""The same rate with the goal `in_time`. It is lower, to save a reserve for times with misses."""
+RESERVE_PACE = 6.0
+"""At the highest price of a miss, this many times the reserve is added to `CAREFUL_PACE`.
+
+With a much lower pace, the reserve would be released too slowly to prevent misses. With a much
+higher one, a single bad spell would use it up.
 """
 MOST_DEBT = 0.04
-"""The debt at which a price reaches its maximum, as a share of the budget."""
-BYTE_PRICE, BYTE_RANGE = 1e-9, 1e7
-"""A byte costs `BYTE_PRICE` times (`BYTE_RANGE` ** d - 1), for a relative debt d in 0..1."""
+"""The debt at which a price reaches its maximum, as a share of the budget.
+
+With much less, each burst would swing the price. With much more, the device would overspend for
+long before the price responds.
+"""
+BYTE_PRICE = 1e-9
+"""A byte costs `BYTE_PRICE` times (`BYTE_RANGE` ** d - 1), for a relative debt d in 0..1.
+
+It is so low that a small debt hardly affects the decision, even for an input of megabytes.
+"""
+BYTE_RANGE = 1e7
+"""The range of a byte's price. At its top, 100 bytes cost as much as a miss.
+
+It is wide, because the price that keeps a budget depends on the size of the inputs.
+"""
 JOULE_RANGE = 100.0
-"""The same range for a joule.
+"""The range of a joule's price.
 
 At its top, the energy of a request costs as much as a miss. Above that, a device would prefer to
 miss.
 """
 NEW_SHARE = 0.01
-"""The weight of the newest request in the mean energy of a request."""
-LEAST_JOULES = 1e-9
-"""Joules have no price while the mean energy of a request is below this, as before the first
-request.
-"""
-AIMED_MISSES = 0.25
-"""A device aims at this share of the allowed misses, because they come in bursts."""
-MOST_MISSES, MISS_RANGE = 20.0, 100.0
-"""`MOST_MISSES` is the largest debt, in misses.
+"""The weight of the newest request in the mean energy of a request.
 
-At that debt, a miss costs `MISS_RANGE` times its usual cost.
+The price of a joule is relative to that mean, so a large weight would make it jump with each
+decision.
 """
+LEAST_JOULES = 1e-9
+"""Joules have no price while the mean energy is below this, as before the first request."""
+AIMED_MISSES = 0.25
+"""A device aims at this share of the allowed misses.
+
+They come in bursts, so with a share near 1 the next burst would violate the goal. A much smaller
+share would keep misses expensive when the goal is safely met.
+"""
+MOST_MISSES = 20.0
+"""The largest debt, in misses.
+
+With much less, a few misses would swing the price. With much more, it would rise slowly in a burst,
+and stay high for long after an outage.
+"""
+MISS_RANGE = 100.0
+"""At the largest debt, a miss costs this many times its usual cost, to outweigh the other costs."""
 HIGH_DEBT = 0.9
 """A goal is at risk once its debt reaches this share of the maximum.
 
-The goal `in_time` must also have used half of its misses.
+Its price can then hardly rise further. A much lower share would warn while the price still keeps
+the goal. The goal `in_time` must also have used half of its misses.
 """
 HEARTBEAT_BYTES = 1300.0
-"""The modelled traffic of a ping with its response."""
+"""The modelled traffic of a ping with its reply."""
 CONTROL_SHARE = 0.025
-"""Heartbeats, probes, reports and the requests in reports each get about this share of the traffic.
+"""The share of a traffic budget for each kind of control message.
+
+Heartbeats, probes, reports and the requests in reports each get about this much, which leaves nine
+tenths for inference. With much less, the device would be slow to notice changes of its link.
 """
 
 
@@ -121,10 +161,8 @@ def is_sound(accounts: Accounts) -> bool:
         accounts.traffic.unknown_share,
         accounts.energy.unknown_share,
     )
-    has_slots = accounts.slot_left > 0 and all(
-        len(window.slots) == NUM_SLOTS + 2 for window in windows
-    )
-    return has_slots and all(0 <= share <= 1 for share in shares)
+    has_slots = all(len(window.slots) == NUM_SLOTS + 2 for window in windows)
+    return accounts.slot_left > 0 and has_slots and all(0 <= share <= 1 for share in shares)
 
 
 def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
@@ -185,16 +223,15 @@ def _add(window: Window, amount: float) -> None:
 
 
 def _pay_off(accounts: Accounts, budget: Budget, share: float) -> None:
+    """Reduce a budget's debt by what it allows in this share of a period."""
     if not budget.limit:
         budget.unknown_share = min(1.0, budget.unknown_share + share)
         return
 
     pace = STEADY_PACE
     if accounts.in_time:
-        pace = (
-            CAREFUL_PACE
-            + RESERVE_PACE * measure_reserve(budget) * (accounts.miss_debt / MOST_MISSES) ** 2
-        )
+        urgency = (accounts.miss_debt / MOST_MISSES) ** 2
+        pace = CAREFUL_PACE + RESERVE_PACE * measure_reserve(budget) * urgency
 
     budget.debt = max(0.0, min(budget.debt, MOST_DEBT * budget.limit) - pace * share * budget.limit)
     budget.unknown_share = max(0.0, budget.unknown_share - share)
@@ -207,10 +244,14 @@ def spend(budget: Budget, amount: float) -> None:
         _add(budget.spent, amount)
 
 
-def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
+def charge_energy(
+    accounts: Accounts,
+    joules: float,
+    is_computed: bool,  # noqa: FBT001  # numba compiles it
+) -> None:
     """Charge the energy of a request that has ended, without heartbeats.
 
-    `is_computed`: it got a response that was not reused.
+    Only a request whose response was computed, and not reused, enters the mean energy.
     """
     spend(accounts.energy, joules)
     if is_computed:
@@ -218,7 +259,7 @@ def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
         accounts.request_joules += share * (joules - accounts.request_joules)
 
 
-def count_request(accounts: Accounts, is_missed: bool) -> None:
+def count_request(accounts: Accounts, is_missed: bool) -> None:  # noqa: FBT001  # numba compiles it
     """Count a request that has met or missed its deadline."""
     if accounts.in_time:
         _add(accounts.requests, 1.0)
@@ -227,7 +268,7 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
         accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
 
 
-def count_response(accounts: Accounts, is_degraded: bool) -> None:
+def count_response(accounts: Accounts, *, is_degraded: bool) -> None:
     """Count a response for `lossy.max_share`."""
     _add(accounts.responses, 1.0)
     _add(accounts.degraded, 1.0 if is_degraded else 0.0)
@@ -236,20 +277,20 @@ def count_response(accounts: Accounts, is_degraded: bool) -> None:
 def measure_reserve(budget: Budget) -> float:
     """The share of a budget that could be spent at once."""
     # The part of the period in which nothing was counted is taken as spent at `STEADY_PACE`.
-    return max(
-        0.0, USABLE_SHARE - STEADY_PACE * budget.unknown_share - budget.spent.total / budget.limit
-    )
+    assumed_share = STEADY_PACE * budget.unknown_share
+    spent_share = budget.spent.total / budget.limit
+    return max(0.0, USABLE_SHARE - assumed_share - spent_share)
 
 
 def measure_debt(budget: Budget) -> float:
     """The relative debt of a budget, which sets its price: 0 for no price, 1 for the highest."""
     if not budget.limit:
         return 0.0
-    # The first term rises if the device spends too fast. The second rises from 0 to 1 while the
-    # `LAST_SHARE` is spent.
-    return min(
-        max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0
-    )
+
+    too_fast = budget.debt / (MOST_DEBT * budget.limit)
+    # This rises from 0 to 1 while the `LAST_SHARE` is spent.
+    almost_used_up = 1 - measure_reserve(budget) / LAST_SHARE
+    return min(max(too_fast, almost_used_up), 1.0)
 
 
 def is_used_up(budget: Budget) -> bool:
@@ -269,10 +310,9 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
 
 
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:
-    """The time in which one kind of control message may send `num_bytes`, given its share of the
-    traffic budget.
+    """The time in which one kind of control message may send `num_bytes`.
 
-    The result is 0 without a budget.
+    It follows from that kind's share of the traffic budget, and is 0 without a budget.
     """
     limit = accounts.traffic.limit
     if limit:
@@ -284,49 +324,40 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
     """The state of each of the device's goals that has a price."""
     per_miss, per_byte, per_joule = map(float, compute_prices(accounts))
     views = []
-    if accounts.in_time and accounts.requests.total < 1:
-        target = float(accounts.in_time)
-        views.append(GoalView("in_time", "met", target, 1.0, per_miss, has_data=False))
-    elif accounts.in_time:
-        share = max(0.0, round(float(1 - accounts.misses.total / accounts.requests.total), 12))
-        # A device that has used at most half of its allowed misses meets the goal, whatever its
-        # debt is.
-        state = (
-            "met"
-            if share >= (1 + accounts.in_time) / 2
-            else _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
-        )
-        views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
+    if accounts.in_time:
+        views.append(_view_slo(accounts, per_miss))
     if accounts.traffic.limit:
-        views.append(
-            _view_budget(
-                "traffic_bytes",
-                accounts.traffic,
-                per_byte,
-                "it has spent too fast, so requests stay on the device",
-            )
-        )
+        if_used_up = "it has spent too fast, so requests stay on the device"
+        views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, if_used_up))
     if accounts.energy.limit:
-        views.append(
-            _view_budget(
-                "energy_joules",
-                accounts.energy,
-                per_joule,
-                "it has spent too fast, and refuses requests",
-            )
-        )
+        if_used_up = "it has spent too fast, and refuses requests"
+        views.append(_view_budget("energy_joules", accounts.energy, per_joule, if_used_up))
     return views
+
+
+def _view_slo(accounts: Accounts, price: float) -> GoalView:
+    target = float(accounts.in_time)
+    if accounts.requests.total < 1:
+        return GoalView("in_time", "met", target, 1.0, price, has_data=False)
+
+    on_time = float(1 - accounts.misses.total / accounts.requests.total)
+    on_time = max(0.0, round(on_time, 12))
+    # A device that has used at most half of its allowed misses meets the goal, whatever its debt.
+    if on_time >= (1 + accounts.in_time) / 2:
+        return GoalView("in_time", "met", target, on_time, price)
+
+    state = _judge(accounts.miss_debt / MOST_MISSES, is_failing=on_time < accounts.in_time)
+    return GoalView("in_time", state, target, on_time, price)
 
 
 def _view_budget(name: GoalName, budget: Budget, price: float, if_used_up: str) -> GoalView:
     spent = max(0.0, float(budget.spent.total))
-    state = _judge(spent > budget.limit, measure_debt(budget))
-    return GoalView(
-        name, state, float(budget.limit), spent, price, if_used_up if is_used_up(budget) else ""
-    )
+    state = _judge(measure_debt(budget), is_failing=spent > budget.limit)
+    note = if_used_up if is_used_up(budget) else ""
+    return GoalView(name, state, float(budget.limit), spent, price, note)
 
 
-def _judge(is_failing: bool, debt_share: float) -> GoalState:
+def _judge(debt_share: float, *, is_failing: bool) -> GoalState:
     """A goal that still holds is at risk if its price is near the maximum."""
     if is_failing:
         return "violated"

@@ -11,22 +11,45 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-SAFETY, SAFETY_SHARE = 1.15, 0.1
-"""An attempt is safe if it is on time with this factor on its latency, and also with this share of
-its deadline to spare.
+SAFETY = 1.15
+"""An attempt is safe only if it is on time even with this factor on its expected latency.
+
+Near 1, small errors of the estimate would become misses. With a much larger factor, credits would
+pass over old requests that can still be on time.
+"""
+SAFETY_SHARE = 0.1
+"""A safe attempt also has this share of its deadline to spare.
+
+It protects short attempts, for which `SAFETY` adds almost no time, and has the same trade-off.
 """
 LEAD_S = 0.02
-"""A server or link gets its next attempt this long before it would run out of work, to cover the
-handling of messages.
+"""A server or link gets its next attempt this long before it would run out of work.
+
+That covers the handling of messages. With much less, it would idle between attempts. With much
+more, attempts would queue there, and not on the device, where they can still go elsewhere.
 """
 MAX_WINDOW = 256
-"""Most attempts in flight to a server, however small they are."""
+"""The most attempts in flight to a server. It matters only for attempts with almost no work."""
 STALL_S = 0.2
-"""A server whose reply is this late gets no further attempts."""
+"""A server whose reply is this late gets no further attempts.
+
+With a much shorter time, jitter would pause a healthy link. With a much longer one, attempts would
+pile up on a link that has stalled.
+"""
 BACKUP_RESERVE = 1.25
-"""Factor on the time of a backup, for a device that is slower than expected."""
-OVERDUE, OVERDUE_S = 1.5, 0.03
-"""An attempt is overdue after this multiple of its expected latency, plus this time."""
+"""The factor on the time of a backup, for a device that is slower than expected.
+
+Near 1, backups would often just miss the deadline. With a much larger factor, many would start
+needlessly early.
+"""
+OVERDUE = 1.5
+"""An attempt is overdue after this multiple of its expected latency, plus `OVERDUE_S`.
+
+Near 1, many attempts that are merely a little slow would be hedged. With a much larger factor, the
+deadline would pass first.
+"""
+OVERDUE_S = 0.03
+"""The fixed part of that time, so that jitter does not make very short attempts overdue."""
 
 
 @dataclass(slots=True)
@@ -63,9 +86,7 @@ class Estimate:
     window_share: float = 0.0
     """The share of its last server's credits that it takes."""
     surplus_s: float = 0.0
-    """The part of its wait for that server, or for the downlink, which is not needed to keep it
-    busy.
-    """
+    """The part of its wait for that server, or for the downlink, that adds no throughput."""
 
 
 def estimate_done_s(ready_s: float, backlog_s: float, work_s: float) -> float:
@@ -83,24 +104,28 @@ def compute_window_share(
 ) -> float:
     """The share of a server's credits that an attempt takes.
 
-    The server has a credit left while the shares add up to less than 1.
+    The server has a credit left while the shares add up to less than 1. This window lets each
+    worker compute one attempt, while just enough others are on their way to follow without a gap.
 
-    The window lets each worker compute one attempt, while just enough others are on their way to
-    follow without a gap.
-    `load_s`: what the attempt adds to the backlog. `work_s`: its compute time. `way_s`: the time
-    there and back.
-    `others_s`: the backlog of other users, which the window must bridge too. It is divided among
-    the `num_others` other devices and this one, because their windows would otherwise inflate each
-    other. Source: Cho et al., Breakwater, OSDI 2020.
+    Source: Cho et al., Breakwater, OSDI 2020.
+
+    Args:
+        load_s: What the attempt adds to the server's backlog.
+        work_s: Its compute time.
+        way_s: The time to the server and back.
+        others_s: The backlog of other users, which the window must bridge too. It is divided among
+            all devices, because their windows would otherwise inflate each other.
+        num_others: The number of other devices.
     """
-    return max(load_s / (work_s + way_s + LEAD_S + others_s / (1 + num_others)), 1 / MAX_WINDOW)
+    window_s = work_s + way_s + LEAD_S + others_s / (1 + num_others)
+    return max(load_s / window_s, 1 / MAX_WINDOW)
 
 
 def compute_surplus_s(wait_s: float, work_s: float, busy_s: float) -> float:
-    """The part of a wait that does not raise a server's throughput; negative if it may run out of
-    work.
+    """The part of a wait that does not raise a server's throughput.
 
-    A job takes `work_s` alone, and `busy_s` beside other jobs and in a full batch.
+    It is negative if the server may run out of work. A job takes `work_s` alone, and `busy_s`
+    beside other jobs and in a full batch.
     """
     return wait_s - max(LEAD_S, busy_s - work_s)
 
@@ -108,13 +133,16 @@ def compute_surplus_s(wait_s: float, work_s: float, busy_s: float) -> float:
 def is_safe(latency_s: float, left_s: float, deadline_s: float) -> bool:
     """Whether an attempt is on time even if the estimate is somewhat off.
 
-    `deadline_s`: the time that its request had at first.
+    Its request has `left_s` left of the `deadline_s` that it had at first.
     """
     return max(SAFETY * latency_s, latency_s + SAFETY_SHARE * deadline_s) <= left_s
 
 
 def is_device_fast_enough(
-    latency_s: float, left_s: float, deadline_s: float, has_server: bool
+    latency_s: float,
+    left_s: float,
+    deadline_s: float,
+    has_server: bool,  # noqa: FBT001  # numba compiles it
 ) -> bool:
     """Whether a device's credit counts for a request.
 
@@ -126,13 +154,27 @@ def is_device_fast_enough(
 
 
 def choose_hedge_at_s(
-    expected_at_s: float, backup_s: float, due_at_s: float, is_doubtful: bool, at_s: float
+    expected_at_s: float,
+    backup_s: float,
+    due_at_s: float,
+    is_doubtful: bool,  # noqa: FBT001  # numba compiles it
+    at_s: float,
 ) -> float:
     """When an attempt on a server counts as at risk, so that its request may get another.
 
-    That is halfway between its expected response and the last moment for a backup on the device.
-    `is_doubtful`: whether the server has been silent since the device was idle. Source: Dean and
-    Barroso, The tail at scale, CACM 2013.
+    That is usually halfway between its expected response and the last moment for a backup. If the
+    response is expected after that moment, the attempt is at risk at once if it seems too late or
+    its server is doubtful, and otherwise when it is overdue.
+
+    Source: Dean and Barroso, The tail at scale, CACM 2013.
+
+    Args:
+        expected_at_s: When the response is expected.
+        backup_s: The time of the fastest backup on the device.
+        due_at_s: The request's deadline.
+        is_doubtful: Whether the server has been silent since the device was idle, or other devices
+            share a congested link to it. It counts only while a backup can be on time.
+        at_s: The current time.
     """
     latest_at_s = due_at_s - BACKUP_RESERVE * backup_s
     if expected_at_s < latest_at_s:
@@ -143,9 +185,10 @@ def choose_hedge_at_s(
 
 
 def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
-    """Index of the first backup that needs at most half of the time left, else of the fastest.
+    """The index of the first backup that needs at most half of the time left, or else the last.
 
-    Other requests may be at risk too.
+    `times_s` runs from the most accurate backup to the fastest. Half of the time is kept, because
+    other requests may be at risk too.
     """
     for index in range(len(times_s)):
         if wait_s + times_s[index] <= left_s / 2:

@@ -69,7 +69,9 @@ class NodeMachine:
         self.is_stopping = False
         self.is_sick = False
         """Whether the machine has failed its self-test, and computes nothing."""
-        self.pipeline = Pipeline(spec, models, peers, downstream.bytes_of, self.counters, self.out)
+        self.pipeline = Pipeline(
+            spec, models, peers, downstream.bytes_of, counters=self.counters, out=self.out
+        )
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""

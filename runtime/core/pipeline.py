@@ -30,6 +30,7 @@ from drlctl.runtime.core.node_spec import (
     describe_other_version,
 )
 from drlctl.runtime.core.peers import link_estimate
+from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.plugins import Hooks
 from drlctl.runtime.core.queue.scheduler import Scheduler
@@ -55,6 +56,7 @@ class Pipeline:
         models: HostedModels,
         peers: Peers,
         bytes_of: BytesOf,
+        *,
         counters: Counter[str],
         out: list[Instruction],
     ) -> None:
@@ -69,6 +71,7 @@ class Pipeline:
         """By local id."""
         self.usage = TenantUsage(spec.tenancy, spec.max_input_bytes)
         self.ended: deque[Attempt] = deque()
+        """The attempts that have ended, until the owner takes them."""
         self.next_timeout_at_s = math.inf
         self._timeouts: list[tuple[float, int]] = []
         """A heap of timeouts and local ids.
@@ -102,25 +105,23 @@ class Pipeline:
         )
 
     def find_late(self, new: Request) -> Request | None:
-        """The newest late request that counts towards the limits of a new one's tenant, and gives
-        it its room.
-        """
+        """The newest late request that can give a new one its room under the tenant's limits."""
         used = self.usage.get_usage(new.tenant)
-        # The new one may be late too, and then none would ever finish.
+        # The only request stays if the new one may become late too. Otherwise none would finish.
         if used.num_requests == 1 and new.due_at_s < new.expires_at_s:
             return None
-        for each in reversed(self.requests.values()):
-            if (each.is_late or each.due_at_s <= new.arrived_at_s) and self.usage.get_usage(
-                each.tenant
-            ) is used:
-                return each
+
+        for request in reversed(self.requests.values()):
+            is_late = request.is_late or request.due_at_s <= new.arrived_at_s
+            if is_late and self.usage.get_usage(request.tenant) is used:
+                return request
         return None
 
     def find_greedy(self, new: Request) -> Request | None:
-        """The newest request of the member that holds the most memory, if it should give a new one
-        room.
+        """The request that should give a new one its room, because its member is greedy.
 
-        A late request displaces only other late ones.
+        That is the newest request of the member that holds the most memory, if it holds more than
+        the new one's member would. A late request displaces only other late ones.
         """
         used = self.usage.get_usage(new.tenant)
         rivals = [
@@ -145,7 +146,8 @@ class Pipeline:
         self.usage.get_usage(request.tenant).add(request.input_bytes)
         self._counters["requests"] += 1
         self.schedule_timeout(request)
-        inspection = nothing = Inspect(
+
+        inspection = unchanged = Inspect(
             request_id=request.request_id,
             payload=request.payload,
             framing=request.hosted.manifest.framing if request.is_file else None,
@@ -154,9 +156,10 @@ class Pipeline:
         for hook in self.hooks.preparing:
             inspection = hook.prepare(request, inspection)
 
-        if inspection is not nothing:
-            self._out.append(inspection)
-        return inspection is not nothing
+        if inspection is unchanged:
+            return False
+        self._out.append(inspection)
+        return True
 
     def schedule_timeout(self, request: Request) -> None:
         """Let a request end by its `expires_at_s`, which is new or has become earlier."""
@@ -177,7 +180,7 @@ class Pipeline:
         return request
 
     def recall(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:
-        """The first response that a hook has."""
+        """Ask the hooks, such as the cache, for a response that makes computing unnecessary."""
         for hook in self.hooks.answering:
             if (response := hook.answer(request, decision, at_s)) is not None:
                 return response
@@ -189,13 +192,12 @@ class Pipeline:
         The owner ends them before each event, so that no response comes after a timeout.
         """
         while self._timeouts and self._timeouts[0][0] <= at_s:
-            request = self.requests.get(heapq.heappop(self._timeouts)[1])
+            _, request_id = heapq.heappop(self._timeouts)
+            request = self.requests.get(request_id)
             # A later request may have the same id.
             if request is not None and request.expires_at_s <= at_s:
-                yield (
-                    request,
-                    Failed("deadline", f"timed out while {self._describe_place(request)}"),
-                )
+                text = f"timed out while {self._describe_place(request)}"
+                yield request, Failed("deadline", text)
         self.next_timeout_at_s = self._timeouts[0][0] if self._timeouts else math.inf
 
     def _describe_place(self, request: Request) -> str:
@@ -209,7 +211,7 @@ class Pipeline:
     def finish(self, request: Request, computed: Attempt | None, at_s: float) -> None:
         """Forget a request, and cancel its unfinished attempts on every node.
 
-        `computed`: the attempt whose response it gets.
+        The hooks are told which attempt has `computed` its response, if any has.
         """
         del self.requests[request.request_id]
         self.usage.get_usage(request.tenant).remove(request.input_bytes)
@@ -238,28 +240,28 @@ class Pipeline:
     # ------------------------------------------------------------ this node's stages
 
     def start(self, attempt: Attempt, peer: Peer | None, at_s: float) -> None:
-        """Queue this node's stages or the encoding of the input, or else pass the input on.
+        """Queue an attempt for this node's workers, or else pass it straight on to `peer`.
 
-        `peer`: the attempt's next server.
+        It needs a worker if it has stages on this node, or if its input must be encoded.
         """
         request = attempt.request
-        plan = attempt.plan
         request.attempts.append(attempt)
         attempt.queued_at_s = at_s
-        if peer is not None and plan.top > self._tier:
-            peer.attempts[request.request_id] = attempt
-        if plan.has_stages[self._tier] or not is_encoded(
-            request.payload, plan.decision, request.hosted.manifest
-        ):
-            # The owner calls `start_next` after each event.
-            refusal = self.scheduler.offer(attempt, at_s)
-        elif (refusal := self.scheduler.count_passing(request, at_s)) is None:
-            self._send(attempt, peer, request.payload, at_s)
+        if peer is not None and attempt.plan.top > self._tier:
+            peer.attempts[request.request_id] = attempt  # it takes its credit now
+
+        if needs_worker(attempt, self._tier):
+            refusal = self.scheduler.offer(attempt, at_s)  # `start_next` follows each event
+        else:
+            refusal = self.scheduler.count_passing(request, at_s)
+            if refusal is None:
+                self._send(attempt, peer, request.payload, at_s)
+
         if refusal is not None:
             self.refuse(attempt, refusal, at_s)
 
     def start_next(self, at_s: float) -> None:
-        """Give the idle workers their next jobs, and refuse the attempts that have waited too long."""
+        """Give idle workers their next jobs, and refuse the attempts that have waited too long."""
         for attempt in self.scheduler.start_next(self._counters, at_s):
             self.refuse(attempt, TOO_LATE, at_s)
 
@@ -267,8 +269,9 @@ class Pipeline:
         """Handle the end of a worker's job."""
         attempts = self.scheduler.finish(rows, at_s)
         for row in rows:
-            self._counters["overruns"] += row.overran
-            if (attempt := attempts.get(row.request_id)) is None:
+            self._counters["overruns"] += 1 if row.overran else 0
+            attempt = attempts.get(row.request_id)
+            if attempt is None:
                 self._counters["late_computations"] += 1
                 continue
 
@@ -278,6 +281,7 @@ class Pipeline:
             attempt.computed_at_s = row.finished_at_s
             attempt.codec_s = row.codec_s
             attempt.batch = row.batch
+
             if row.error:
                 self.end(attempt, Failed(row.status, row.error), at_s)
             elif row.exit is not None:
@@ -289,61 +293,55 @@ class Pipeline:
     # ------------------------------------------------------------ upstream
 
     def _send(self, attempt: Attempt, peer: Peer | None, payload: Payload, at_s: float) -> None:
-        request = attempt.request
+        """Send the rest of an attempt upstream, or end it if it cannot go or would be too late."""
         if peer is None or not peer.connection.takes_work:
-            self.end(
-                attempt,
-                Failed("peer_lost", f"the {self._spec.tier} reaches no upstream node"),
-                at_s,
-            )
-            return
-        if not self.may_send(attempt):
-            self.end(
-                attempt,
-                Failed("overload", "the owner's limits were tightened while the request waited"),
-                at_s,
-            )
+            text = f"the {self._spec.tier} reaches no upstream node"
+            self.end(attempt, Failed("peer_lost", text), at_s)
             return
 
         up = peer.connection
-        model = request.hosted.manifest.model
-        if (
-            other := up.find_other_version(
-                model, request.hosted.version, with_cloud=attempt.plan.top == CLOUD
-            )
-        ) is not None:
-            self._counters["other_version"] += 1
-            text = describe_other_version(
-                f"the {other.tier}", model, other.versions[model], request.hosted.version
-            )
-            self.end(attempt, Failed("peer_lost", text), at_s)
+        obstacle = self._find_obstacle(attempt, up)
+        if obstacle is not None:
+            self.end(attempt, obstacle, at_s)
             return
 
         num_bytes = count_frame_bytes(payload.frames) + HEADER_BYTES
         if self._tier == EDGE:  # its devices share the wan, so it measures their contention there
             up.count_job(num_bytes, at_s)
 
+        request = attempt.request
+        left_s = request.due_at_s - at_s
         round_trip_s = link_estimate.estimate_until_ack_s(
             up.estimate, up.list_transfers(), num_bytes, at_s
         )
-        left_s = request.due_at_s - at_s
-        if (
-            round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S
-            and self._spec.tenancy.admission
-        ):
-            self.refuse(
-                attempt, refuse_if_late(0.0, attempt.estimate.remainder_s, left_s) or TOO_LATE, at_s
-            )
+        is_too_late = round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S
+        if is_too_late and self._spec.tenancy.admission:
+            refusal = refuse_if_late(0.0, attempt.estimate.remainder_s, left_s)
+            self.refuse(attempt, TOO_LATE if refusal is None else refusal, at_s)
             return
 
-        send = peer.send(
-            attempt, attempt.plan.decision.cuts[self._tier], payload, round_trip_s, at_s
-        )
+        stage = attempt.plan.decision.cuts[self._tier]
+        send = peer.send(attempt, stage, payload, round_trip_s, at_s)
         self._out.append(send)
         if self._tier != DEVICE:  # a server makes no further attempt
             request.payload = NO_PAYLOAD
         if self.on_send is not None:
             self.on_send(attempt, send)
+
+    def _find_obstacle(self, attempt: Attempt, up: Connection) -> Failed | None:
+        """Why an attempt may not go to a server that takes work; None if it may."""
+        if not self.may_send(attempt):
+            return Failed("overload", "the owner's limits were tightened while the request waited")
+
+        model = attempt.request.hosted.manifest.model
+        version = attempt.request.hosted.version
+        other = up.find_other_version(model, version, with_cloud=attempt.plan.top == CLOUD)
+        if other is None:
+            return None
+
+        self._counters["other_version"] += 1
+        text = describe_other_version(f"the {other.tier}", model, other.versions[model], version)
+        return Failed("peer_lost", text)
 
     def on_reply(self, peer: Peer, reply: Result | Failure, event: Received) -> None:
         """End the attempt to which a peer has replied."""
@@ -358,42 +356,43 @@ class Pipeline:
 
         attempt = peer.match_reply(reply, event.num_bytes, event.at_s)
         if attempt is None:
-            self._counters["late_results"] += isinstance(reply, Result)
+            self._counters["late_results"] += 1 if isinstance(reply, Result) else 0
         elif isinstance(reply, Failure):
-            is_server_error = (
-                reply.status == "internal" and not attempt.request.has_failed_on_device
-            )
-            if is_server_error or reply.status == "peer_lost":
-                peer.breakers.note_failure(
-                    TIERS[attempt.plan.top], event.at_s, is_lost=reply.status == "peer_lost"
-                )
-            self.end(
-                attempt,
-                Failed("internal" if reply.status in ANSWERED else reply.status, reply.message),
-                event.at_s,
-            )
+            self._on_failure(attempt, peer, reply, event.at_s)
         else:
-            attempt.returned_bytes = event.num_bytes
-            attempt.upstream_spans = reply.spans
-            self.estimator.sizes.record_response(attempt.request, event.num_bytes)
-            if attempt.plan.decision.codec != IDENTITY and self._tier == DEVICE and reply.spans:
-                self.estimator.sizes.record(
-                    attempt.request,
-                    attempt.plan.decision,
-                    attempt.sent_bytes,
-                    reply.spans[0].sent_bytes,
-                )
-            # An edge that takes no time stands in between.
-            if self._tier == DEVICE and peer.connection.leads_to_cloud and reply.spans:
-                attempt.upstream_spans = (
-                    Span(dwell_s=reply.spans[0].dwell_s, upstream_s=reply.spans[0].dwell_s),
-                    reply.spans[0],
-                )
-            self.end(
-                attempt,
-                Response(event.payload, reply.exit, reply.reused, reply.reused_at),
-                event.at_s,
-            )
+            self._on_result(attempt, peer, reply, event)
+
+    def _on_failure(self, attempt: Attempt, peer: Peer, failure: Failure, at_s: float) -> None:
+        """End a failed attempt, and tell the circuit breaker if its server is to blame."""
+        is_lost = failure.status == "peer_lost"
+        is_server_error = failure.status == "internal" and not attempt.request.has_failed_on_device
+        if is_lost or is_server_error:
+            peer.breakers.note_failure(TIERS[attempt.plan.top], at_s, is_lost=is_lost)
+
+        # A Failure has no outputs, so it cannot have the status of a response.
+        status = "internal" if failure.status in ANSWERED else failure.status
+        self.end(attempt, Failed(status, failure.message), at_s)
+
+    def _on_result(self, attempt: Attempt, peer: Peer, result: Result, event: Received) -> None:
+        """End an attempt with its response, and learn the sizes of its messages."""
+        request = attempt.request
+        sizes = self.estimator.sizes
+        attempt.returned_bytes = event.num_bytes
+        attempt.upstream_spans = result.spans
+        sizes.record_response(request, event.num_bytes)
+
+        if self._tier == DEVICE and result.spans:
+            decision = attempt.plan.decision
+            server_span = result.spans[0]
+            if decision.codec != IDENTITY:
+                sizes.record(request, decision, attempt.sent_bytes, server_span.sent_bytes)
+            if peer.connection.leads_to_cloud:
+                # The spans begin with the edge's, so an edge that takes no time stands in.
+                edge_span = Span(dwell_s=server_span.dwell_s, upstream_s=server_span.dwell_s)
+                attempt.upstream_spans = (edge_span, server_span)
+
+        response = Response(event.payload, result.exit, result.reused, result.reused_at)
+        self.end(attempt, response, event.at_s)
 
     # ------------------------------------------------------------ the end of an attempt
 
@@ -414,12 +413,10 @@ class Pipeline:
         """Stop whatever this node and those upstream still do for an attempt."""
         if attempt.state in ("queued", "computing"):
             self.scheduler.cancel(attempt, at_s)
-        if (
-            not attempt.answered_at_s
-            and (peer := self._release(attempt)) is not None
-            and attempt.state == "upstream"
-        ):
-            self._out.append(peer.abandon(attempt, at_s))
+        if not attempt.answered_at_s:  # a reply would have returned its credit
+            peer = self._release(attempt)
+            if peer is not None and attempt.state == "upstream":
+                self._out.append(peer.abandon(attempt, at_s))
         attempt.state = "ended"
 
     def _release(self, attempt: Attempt) -> Peer | None:
@@ -429,6 +426,14 @@ class Pipeline:
                 del peer.attempts[attempt.request.request_id]
                 return peer
         return None
+
+
+def needs_worker(attempt: Attempt, tier: int) -> bool:
+    """Whether a tier computes stages of an attempt, or has to encode its input."""
+    if attempt.plan.has_stages[tier]:
+        return True
+    request = attempt.request
+    return not is_encoded(request.payload, attempt.plan.decision, request.hosted.manifest)
 
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:

@@ -1,1 +1,1 @@
-"""The state machine of a device, which gets each request of its clients decided and answers it."""
+"""The state machine of a device, which takes its clients' requests to their responses."""

@@ -1,8 +1,8 @@
-"""The cascades of a device: whether a first response is safe, and the escalation to the full model
-if it is not.
+"""The cascades of a device: is a cheap first response safe, or is the full model needed?
 
-The gates start from the calibration of the build, and then follow the comparisons with the full
-model that escalations and audits give.
+A *gate* is the least margin between the two largest logits at which a first response counts as
+safe. The gates start from the calibration of the build. They then follow the comparisons with the
+full model that escalations and audits give.
 
 If the owner allows a risky response as a degraded one, it is kept, and the client gets it when the
 full model's would be late. Otherwise the request goes on like any exact one.
@@ -28,19 +28,27 @@ from drlctl.runtime.inference.calibration import (
 )
 from drlctl.runtime.transport.codecs.payload import unpack
 
-MIN_DELIVERY_S, DELIVERY_SHARE = 0.01, 0.1
-"""A kept response is delivered this long before the deadline, or this share of it.
+DELIVERY_SHARE = 0.1
+"""A kept response is delivered when this share of the deadline is left.
 
-Timers are late, and it must still reach the client.
+Timers fire late, and the response must still reach the client. A larger share would take that time
+from the full model.
 """
-RATE_STEP, MIN_UPDATE_S = 0.02, 2.0
-"""The policy gets rounded escalation rates, and at most this often, because each change costs it
-some milliseconds.
+MIN_DELIVERY_S = 0.01
+"""The least time that is left for that delivery, because a short deadline does not speed it up."""
+RATE_STEP = 0.02
+"""The policy gets escalation rates that are rounded to multiples of this.
+
+Each change costs it some milliseconds, and with much finer steps noise would cause changes. Much
+coarser steps would distort the predicted cost of a cascade.
 """
+MIN_UPDATE_S = 2.0
+"""The least time between two updates of those rates, which keeps their cost small."""
 MAX_AGE_S = 60.0
 """After so long without a cascade, the policy assumes the rates of the build again.
 
-So it retries a cascade that it has given up.
+So it retries a cascade that it has given up. With a much shorter time it would keep retrying one
+that does not pay, and with a much longer one it would be slow to notice easier inputs.
 """
 
 
@@ -65,9 +73,7 @@ class CascadeGates:
         """By model version and tenant. Episodes have the tenant None."""
 
     def judge(self, request: DeviceRequest, step: FirstStep, at_s: float) -> bool:
-        """Record the response of a request's first step, and return whether it is safe enough to
-        deliver.
-        """
+        """Record the response of a first step, and return whether it is safe to deliver."""
         assert request.response is not None
         assert request.prediction is not None
         if request.prediction.prediction is None:  # a batch
@@ -91,8 +97,9 @@ class CascadeGates:
         first = request.first_prediction
         if first is None or exact_prediction is None or request.caller.has_episode:
             return
-        check = first.margin if first.prediction == exact_prediction else -first.margin
-        self._find_calibration(request, first.step).add_check(check)
+        agrees = first.prediction == exact_prediction
+        signed_margin = first.margin if agrees else -first.margin
+        self._find_calibration(request, first.step).add_check(signed_margin)
 
     def read_rates(self, request: DeviceRequest) -> EscalationRates:
         """The rates that the policy should assume for a request; empty for those of the build."""
@@ -102,16 +109,15 @@ class CascadeGates:
         return traffic.rates
 
     def _make_key(self, request: DeviceRequest) -> tuple[str, str | None]:
-        tenant = (
-            None
-            if request.caller.has_episode
-            else self._node.spec.tenancy.choose_lane(request.tenant)
-        )
-        return request.hosted.version, tenant
+        if request.caller.has_episode:
+            return request.hosted.version, None
+        return request.hosted.version, self._node.spec.tenancy.choose_lane(request.tenant)
 
     def _find_calibration(self, request: DeviceRequest, step: FirstStep) -> Calibration:
+        """The calibration of a step for a request's tenant. A new one starts from the build's."""
         key = self._make_key(request)
         if key not in self._traffic:
+            # Forget the versions that the node no longer holds.
             held = {hosted.version for hosted in self._node.models.held.values()}
             self._traffic = {
                 known: traffic for known, traffic in self._traffic.items() if known[0] in held
@@ -126,6 +132,7 @@ class CascadeGates:
 
 
 def _update_rates(traffic: _Traffic, target: float, at_s: float) -> None:
+    """Compute the rounded escalation rates anew, unless they are recent."""
     if at_s < traffic.updated_at_s + MIN_UPDATE_S:
         return
     rates = {
@@ -144,9 +151,7 @@ def find_delivery_at_s(request: DeviceRequest) -> float:
 
 
 def keep_first_response(request: DeviceRequest, pipeline: Pipeline) -> None:
-    """Put a request's response aside, and let the request time out when that response must be
-    delivered.
-    """
+    """Put a request's response aside, and let the request time out when that is due."""
     request.first_round = copy(request)
     request.expires_at_s = request.due_at_s = find_delivery_at_s(request)
     pipeline.schedule_timeout(request)

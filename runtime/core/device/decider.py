@@ -1,5 +1,7 @@
-"""The decider of a device: it asks a request's policy, checks decisions, and lets the fallback
-replace missing or invalid ones.
+"""The decider of a device, which gets a valid decision for each request.
+
+It asks the request's policy and checks the decision. The fallback replaces one that is missing or
+invalid.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.failover import decide_device_only
 from drlctl.runtime.core.device.request import DeviceRequest, check_decision
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.policy import Fallback
+from drlctl.runtime.core.policy import DevicePolicy, Fallback
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision, Observation, Reason
 
@@ -20,8 +22,9 @@ COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions
 class Decider:
     """Gives requests valid decisions, and notes in them who decided.
 
-    `fallback`: the fallback for the first model of a device without releases. `budget_s`: the
-    longest wait for a client's decision.
+    Attributes:
+        fallback: The fallback for the first model of a device without releases.
+        budget_s: The longest wait for a client's decision.
     """
 
     def __init__(
@@ -44,26 +47,26 @@ class Decider:
         if policy is None:
             return self._fall_back(request, "no_policy")
 
-        policy.keep_to(
-            request.hosted.manifest, request.hosted.allowance, self._gates.read_rates(request)
-        )
+        self._restrict(policy, request)
         policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         if reason != "policy":
             self._node.counters[COUNTERS.get(reason, reason)] += 1
-        if decision is None or not self._is_valid(request, decision):
-            return self._fall_back(request, reason if decision is None else "bad_decision")
 
-        self._node.counters["fallbacks"] += reason != "policy"
+        if decision is None:
+            return self._fall_back(request, reason)
+        if not self._is_valid(request, decision):
+            return self._fall_back(request, "bad_decision")
+
+        # A policy may have passed the request on to its own fallback, for example after drift.
+        used_fallback = reason != "policy"
+        self._node.counters["fallbacks"] += 1 if used_fallback else 0
         request.reason = reason
-        request.decided_by = "policy" if reason == "policy" else "fallback"
+        request.decided_by = "fallback" if used_fallback else "policy"
         return decision
 
     def accept(self, request: DeviceRequest, decision: Decision | None) -> Decision:
-        """The decision of an episode's client, or else of the fallback.
-
-        `decision`: None if it has not come in time.
-        """
+        """The decision of an episode's client, or the fallback's if that is None or invalid."""
         if decision is None:
             self._node.counters["decision_timeouts"] += 1
             return self._fall_back(request, "late_decision")
@@ -78,20 +81,30 @@ class Decider:
         self._node.counters["fallbacks"] += 1
         request.reason = reason
         request.decided_by = "fallback"
-        manifest = request.hosted.manifest
-        fallback = self.fallback if manifest.model == self._node.models.names[0] else None
+
+        fallback = self._find_fallback(request)
+        if fallback is not None:
+            decision = fallback(request.observation)
+            if self._is_valid(request, decision):
+                return decision
+        return decide_device_only(request.hosted.manifest)
+
+    def _find_fallback(self, request: DeviceRequest) -> Fallback | None:
+        """The fallback of the request's policy, or else the device's own for its first model."""
         if request.policy is not None:
-            request.policy.keep_to(
-                manifest, request.hosted.allowance, self._gates.read_rates(request)
-            )
-            fallback = request.policy.fallback
-        if fallback is not None and self._is_valid(
-            request, decision := fallback(request.observation)
-        ):
-            return decision
-        return decide_device_only(manifest)
+            self._restrict(request.policy, request)
+            return request.policy.fallback
+        if request.hosted.manifest.model == self._node.models.names[0]:
+            return self.fallback
+        return None
+
+    def _restrict(self, policy: DevicePolicy, request: DeviceRequest) -> None:
+        """Give a policy the losses that are allowed now, and the escalation rates of cascades."""
+        hosted = request.hosted
+        policy.keep_to(hosted.manifest, hosted.allowance, self._gates.read_rates(request))
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
+        """Whether a decision fits the model, the privacy limit and the allowed losses."""
         try:
             plan = check_decision(
                 request.hosted, decision, request.max_similarity, self._node.counters

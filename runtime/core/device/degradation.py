@@ -1,5 +1,6 @@
-"""Limits the losses of a request: its caller may demand an exact response, and the owner may cap
-the share of degraded ones.
+"""Limits the losses of a request.
+
+Its caller may demand an exact response, and the owner may cap the share of degraded ones.
 
 The cap is counted over `goals.period_s`. A request with a degraded attempt holds a place under the
 cap until it ends. Whether a request needs a degraded response is part of the action mask
@@ -30,23 +31,22 @@ class LossLimiter:
         if request.wants_exact:
             return LossLevel.EXACT
         cap = self._node.limits.goals.max_degraded
+        if cap == 1 or request in self._holders:
+            return LossLevel.DEGRADED
+
+        # Would the cap hold if this request, and all that hold a place, ended degraded?
         balance = self._ledger.balance
-        if (
-            cap == 1
-            or request in self._holders
-            or balance.degraded.total + len(self._holders) + 1
-            <= cap * (balance.responses.total + 1)
-        ):
+        num_degraded = balance.degraded.total + len(self._holders) + 1
+        num_responses = balance.responses.total + 1
+        if num_degraded <= cap * num_responses:
             return LossLevel.DEGRADED
         return LossLevel.NAMED
 
     def reserve(self, request: DeviceRequest, plan: Plan) -> None:
-        """Hold a place under the cap, if the plan is degraded."""
-        if (
-            plan.losses
-            and request.submit.decision is None
-            and request.hosted.classify(plan.decision) == LossLevel.DEGRADED
-        ):
+        """Hold a place under the cap, if the plan is degraded and not the client's own."""
+        if not plan.losses or request.submit.decision is not None:
+            return
+        if request.hosted.classify(plan.decision) == LossLevel.DEGRADED:
             self._holders.add(request)
 
     def count(self, request: DeviceRequest) -> None:
@@ -55,14 +55,12 @@ class LossLimiter:
         Audits, and experiments on a site, do not count.
         """
         goals = self._node.limits.goals
-        if (
-            goals.degrade
-            and request.response is not None
-            and request.sender
-            and not (request.caller.has_episode and self._node.is_on_site)
-        ):
+        is_audit = not request.sender
+        is_experiment = request.caller.has_episode and self._node.is_on_site
+        if goals.degrade and request.response is not None and not is_audit and not is_experiment:
             is_degraded = request in self._holders and bool(request.losses)
-            accounts.count_response(self._ledger.balance, is_degraded)
-            # A power cut must not renew the cap.
-            self._ledger.has_news |= is_degraded and goals.max_degraded < 1
+            accounts.count_response(self._ledger.balance, is_degraded=is_degraded)
+            if is_degraded and goals.max_degraded < 1:
+                self._ledger.has_news = True  # save it, so that a power cut does not renew the cap
+
         self._holders.discard(request)

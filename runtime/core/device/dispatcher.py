@@ -1,7 +1,7 @@
-"""The dispatcher of a device.
+"""The dispatcher of a device, which schedules its requests.
 
-It decides when a request is decided and when an attempt starts, but never where the first attempt
-runs.
+It chooses when a request gets its decision and when an attempt starts. Where the first attempt
+runs is up to the policy.
 
 1. Late binding. Requests wait here, earliest deadline first within a tenant. The policy is asked
    when a machine has a credit. It may still choose a machine without one, and the attempt then
@@ -55,17 +55,38 @@ from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 
 LAST_SHARE = 0.1
-"""With this share of its deadline left, a request is decided even without a credit."""
+"""With this share of its deadline left, a request is decided even without a credit.
+
+A much larger share would bind requests to machines that are still full. A much smaller one would
+leave no time for this last try.
+"""
 LONG_OUTAGE_S = 30.0
-"""No request waits for a server that has been silent for longer."""
+"""No request waits for a server that has been silent for longer than this.
+
+It lets requests wait out a short outage. With a much larger value, they would keep waiting for a
+server that is gone, although the device could try them.
+"""
 NUM_SCANNED = 16
-"""The number of requests at each end of a long queue that compete for a credit (`_select_scanned`).
+"""The number of requests at each end of a long queue that compete for a credit.
+
+It bounds the work for each event, because each of them may need a new estimate. With far fewer,
+the scan would more often miss the oldest request that is still safe.
 """
 NUM_LATE_SCANNED = 4
-"""The same for the oldest late requests. In overload, most of the queue is late."""
+"""The number of late requests, oldest first, that compete for a credit.
+
+It is small because in overload most of the queue is late, and each event would scan all of it.
+"""
 
 UNREACHABLE = Failed("peer_lost", "the device reaches no upstream node")
 _PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
+
+_KnownCredits = dict[tuple[Peer | None, int, bool, float], bool]
+"""Remembers which machines have a credit, during one scan of a tenant's queue.
+
+The key is the peer, the tier, whether the request is late, and its deadline. The entries hold only
+until an attempt starts.
+"""
 
 
 class Dispatcher:
@@ -102,73 +123,77 @@ class Dispatcher:
         return self._lag_guard.admit(request.lag_s, request.deadline_s, at_s)
 
     def hold_undecided(self, request: DeviceRequest, at_s: float) -> bool:
-        """Let a request wait for its decision, unless it can be decided now.
-
-        Returns whether it waits.
-        """
-        is_next = not (request.tenant in self.queues or request.caller.questions)
-        if (
-            is_next
-            and not self._awaits_spare_cpu(request, at_s)
-            and self._may_decide(request, {}, at_s)
-        ):
+        """Queue a request unless it can be decided now, and return whether it has to wait."""
+        is_next = request.tenant not in self.queues and not request.caller.questions
+        has_turn = is_next and not self._awaits_spare_cpu(request, at_s)
+        if has_turn and self._may_decide(request, {}, at_s):
             return False
-        self._enqueue(request, request.due_at_s - LAST_SHARE * request.deadline_s)
+
+        self._enqueue(request, until_s=request.due_at_s - LAST_SHARE * request.deadline_s)
         return True
 
     def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
-        """Start the attempt that follows a request's decision, or let it wait for a credit, or
-        refuse it.
-        """
+        """Start the attempt that follows a request's decision, queue it, or refuse it."""
         peer = self._node.peers.find(attempt.route)
         estimate = self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
-        should_yield = _is_stale(attempt, peer, at_s) or _is_needless_risk(attempt, peer, at_s)
-        is_next = request.tenant not in self.queues and not should_yield
+
         if self._needs_no_credit(attempt, at_s):
             self._start(request, attempt, peer, at_s)
         elif _is_unreachable(attempt, peer):
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.spec.tenancy.admission:
-            self._pipeline.refuse(
-                attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s
-            )
-        elif request.keeps_place or (is_next and self._may_start(request, attempt, peer, {}, at_s)):
+            refusal = refuse_if_late(0.0, estimate.least_s, left_s)
+            self._pipeline.refuse(attempt, TOO_LATE if refusal is None else refusal, at_s)
+        elif request.keeps_place or self._may_skip_queue(request, attempt, peer, at_s):
             self._start(request, attempt, peer, at_s)
         else:
-            self._pipeline.estimator.update(attempt, peer, at_s, self.sum_waiting(request, peer))
+            ahead = self.sum_waiting(request, peer)
+            self._pipeline.estimator.update(attempt, peer, at_s, ahead)
             request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             self._await_credit(request, [attempt], at_s)
 
     def _needs_no_credit(self, attempt: Attempt, at_s: float) -> bool:
+        """Whether an attempt stays on the device, and the device's own queue will admit it."""
         if attempt.plan.top > DEVICE:
             return False
-        return (
-            fits_queue(attempt.estimate, attempt.request.due_at_s, at_s)
-            or not self._node.spec.tenancy.admission
-        )
+        if not self._node.spec.tenancy.admission:
+            return True
+        return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s)
+
+    def _may_skip_queue(
+        self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
+    ) -> bool:
+        """Whether a new attempt has a credit that no waiting or newer request should get."""
+        if request.tenant in self.queues:
+            return False
+        if _is_stale(attempt, peer, at_s) or _is_needless_risk(attempt, peer, at_s):
+            return False
+        return self._may_start(request, attempt, peer, {}, at_s)
 
     def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
-        """Start the fastest of a request's further options that is on time and has a credit, or
-        else let those for servers wait.
+        """Start the fastest of a request's further attempts that is on time and has a credit.
+
+        If there is none, the attempts for servers wait for a credit.
         """
+        peers = self._node.peers
         self.forget(request)
         for option in options:
-            self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
+            self._pipeline.estimator.update(option, peers.find(option.route), at_s)
 
         for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
-            peer = self._node.peers.find(option.route)
             is_on_time = option.estimate.expected_at_s <= request.due_at_s
-            if is_on_time and (
-                option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s)
-            ):
+            if not is_on_time:
+                continue
+            peer = peers.find(option.route)
+            if option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s):
                 self._start(request, option, peer, at_s)
                 return
 
         waiting = [
-            each
-            for each in options
-            if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)
+            option
+            for option in options
+            if option.plan.top > DEVICE and may_return(peers.find(option.route), at_s)
         ]
         self._await_credit(request, [*request.options, *waiting], at_s)
 
@@ -182,8 +207,10 @@ class Dispatcher:
                 del self.queues[request.tenant]
 
     def note_end(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
-        """Learn from a request that has ended. Late work has been counted as a miss before."""
-        if request.is_late or (isinstance(end, Failed) and end.status == "bad_input"):
+        """Tell congestion control and the late gate whether a request has met its deadline."""
+        if request.is_late:
+            return  # its miss was noted when it became late work
+        if isinstance(end, Failed) and end.status == "bad_input":
             return
         if isinstance(end, Failed) or at_s > request.due_at_s:
             self.note_miss(at_s)
@@ -195,35 +222,32 @@ class Dispatcher:
             self._late_gate.note_timely_response(at_s)
 
     def note_miss(self, at_s: float) -> None:
-        """A request has missed its deadline.
-
-        Hold late work back, and test the unused links again.
-        """
+        """After a missed deadline, hold late work back and test the unused links again."""
         self._late_gate.note_miss(at_s)
         for peer in self._node.peers.routes:
             up = peer.connection
             add_verdict(up.estimate.congestion, is_miss=True)
             if not peer.attempts and not up.list_transfers():
                 backlog_s = next((server.backlog_s for server in up.servers.values()), 0.0)
-                # With the next Tick.
+                # The ping is due just after now, so it goes out with the next Tick.
                 heartbeat.retest(up.heartbeat, up.estimate, backlog_s, at_s + ROUNDING_S)
             elif _awaits_only_small_responses(peer):
                 doubt_downlink(up.estimate, at_s)
 
     def _await_credit(self, request: DeviceRequest, options: list[Attempt], at_s: float) -> None:
-        """Queue a request until the first of its options passes its last moment."""
-        request.options = [each for each in options if at_s < self._find_latest_s(each)]
+        """Queue a request until it is at risk, or until it is too late for one of its options."""
+        request.options = [option for option in options if at_s < self._find_last_start_s(option)]
         if request.options:
-            self._enqueue(
-                request, min(request.hedge_at_s, *map(self._find_latest_s, request.options))
-            )
+            last_starts_s = map(self._find_last_start_s, request.options)
+            self._enqueue(request, until_s=min(request.hedge_at_s, *last_starts_s))
         else:
             self.timers[request] = request.hedge_at_s
 
-    def _find_latest_s(self, attempt: Attempt) -> float:
-        return (
-            attempt.request.due_at_s - attempt.estimate.least_s * self._node.spec.tenancy.admission
-        )
+    def _find_last_start_s(self, attempt: Attempt) -> float:
+        """The last moment at which an attempt may start."""
+        if self._node.spec.tenancy.admission:
+            return attempt.request.due_at_s - attempt.estimate.least_s
+        return attempt.request.due_at_s
 
     def _enqueue(self, request: DeviceRequest, until_s: float) -> None:
         insort(self.queues.setdefault(request.tenant, []), request, key=_PRIORITY)
@@ -232,21 +256,24 @@ class Dispatcher:
     def _start(
         self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
     ) -> None:
+        """Start an attempt, and drop the other options. An offload gets a timer for hedging."""
         request.options = []
         request.hedge_at_s = math.inf
         if attempt.plan.top > DEVICE and peer is not None:
-            if (obstacle := self._find_obstacle(attempt, peer)) is not None:
+            obstacle = self._find_obstacle(peer)
+            if obstacle is not None:
                 request.attempts.append(attempt)
                 self._pipeline.end(attempt, obstacle, at_s)
                 return
-            self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(
-                request, attempt, peer, at_s
-            )
+
+            request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
+            self.timers[request] = request.hedge_at_s
             self._late_gate.note_offload(attempt, peer.connection.num_others, at_s)
+
         self._pipeline.start(attempt, peer, at_s)
 
-    def _find_obstacle(self, attempt: Attempt, peer: Peer) -> Failed | None:
-        """Why an attempt cannot go to its server."""
+    def _find_obstacle(self, peer: Peer) -> Failed | None:
+        """Why nothing can be sent to this server now; None if it can."""
         if self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return Failed("overload", "the device has used up goals.traffic_bytes for now")
         if not peer.connection.takes_work:
@@ -254,43 +281,51 @@ class Dispatcher:
         return None
 
     def _is_within_limits(self, attempt: Attempt) -> bool:
-        """The owner's limits may have changed since the decision.
-
-        A client's own decision may be lossy.
-        """
+        """Whether the owner's limits, which may have changed since the decision, allow sending."""
         request = attempt.request
         assert isinstance(request, DeviceRequest)
+        decision = attempt.plan.decision
         limit = self._node.limits.find_max_similarity(request.tenant)
-        if limit < 1 and request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
+        if limit < 1 and request.hosted.manifest.get_similarity(decision) > limit:
             return False
-        return (
-            request.submit.decision is not None
-            or request.hosted.classify(attempt.plan.decision) < LossLevel.FORBIDDEN
-        )
+        if request.submit.decision is not None:
+            return True  # a client's own decision may be lossy
+        return request.hosted.classify(decision) < LossLevel.FORBIDDEN
 
     def _choose_hedge_at_s(
         self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
     ) -> float:
+        """When an attempt counts as at risk. One that stays on the device never does."""
         if peer is None or attempt.plan.top == DEVICE:
             return math.inf
+
         backup_s = self._failover.estimate_backup_s(request, at_s)
         up = peer.connection
-        is_doubtful = up.heartbeat.is_unconfirmed or (up.is_congested and up.num_others > 0)
+        shares_congested_link = up.is_congested and up.num_others > 0
         return choose_hedge_at_s(
-            attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, at_s
+            attempt.estimate.expected_at_s,
+            backup_s,
+            request.due_at_s,
+            is_doubtful=up.heartbeat.is_unconfirmed or shares_congested_link,
+            at_s=at_s,
         )
 
     # ------------------------------------------------------------ all waiting requests
 
     def advance(self, at_s: float) -> DeviceRequest | None:
-        """Start the attempts that have credits, until a request should be decided.
+        """Start the waiting attempts that have credits, until an undecided request gets one.
 
-        Returns that request; call again after that.
+        Returns:
+            That request, or None if no credit is left to give. Call again once it is decided.
         """
         self.retry_at_s = math.inf
-        # Tenants share the credits for late work.
+        # The queues go in the order of priority, because tenants share the credits for late work.
         for queue in sorted(self.queues.values(), key=lambda each: _PRIORITY(each[0])):
-            while queue and (picked := self._pick(queue, at_s)) is not None:
+            while queue:
+                picked = self._pick(queue, at_s)
+                if picked is None:
+                    break
+
                 request, option = picked
                 self.forget(request)
                 if option is None:
@@ -301,63 +336,77 @@ class Dispatcher:
     def _pick(
         self, queue: list[DeviceRequest], at_s: float
     ) -> tuple[DeviceRequest, Attempt | None] | None:
-        """The request that gets the next credit, with the option that starts; with None if it is
-        undecided.
+        """Pick the oldest request that is safe, or else the newest that might be on time.
+
+        Returns:
+            The request and the option to start, which is None if the request is undecided.
+            None if no request can use a credit.
         """
-        known: dict[object, bool] = {}
-        risky = None
+        known: _KnownCredits = {}
+        risky: tuple[DeviceRequest, Attempt] | None = None
         for request in _select_scanned(queue):
-            if risky is not None and (request.is_late or _should_go_first(risky[1], request)):
+            if risky is not None and _should_go_first(risky[1], request):
                 break
             if self._awaits_spare_cpu(request, at_s):
                 break
-            if request.caller.questions:  # the client's decision may take the credit
+            if request.caller.questions:  # the client's pending decision may take the credit
                 continue
             if request.first is None and self._may_decide(request, known, at_s):
                 return request, None
 
-            for option in request.options:
-                peer = self._node.peers.find(option.route)
-                if option is request.first and _is_unreachable(option, peer):
-                    return request, option  # it fails at once, so that the request can go elsewhere
-                if self._may_start(request, option, peer, known, at_s) and not _is_stale(
-                    option, peer, at_s
-                ):
-                    estimate = self._pipeline.estimator.update(option, peer, at_s)
-                    has_reserve = (
-                        estimate.expected_at_s + _estimate_reserve_s(option, peer)
-                        <= request.due_at_s
-                    )
-                    if has_reserve and is_safe(
-                        estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s
-                    ):
-                        return request, option
-                    may_be_on_time = estimate.expected_at_s <= request.due_at_s or _may_try_anyway(
-                        option, peer, at_s
-                    )
-                    if may_be_on_time and not _is_needless_risk(option, peer, at_s):
-                        risky = request, option
+            option, starts_now = self._choose_option(request, known, at_s)
+            if starts_now:
+                return request, option
+            if option is not None:
+                risky = request, option
         return risky
 
+    def _choose_option(
+        self, request: DeviceRequest, known: _KnownCredits, at_s: float
+    ) -> tuple[Attempt | None, bool]:
+        """Choose which of a request's waiting attempts could take a credit.
+
+        Returns:
+            The attempt, if there is one, and whether it should start now. If not, it is risky, and
+            should start only if no better request is waiting.
+        """
+        risky = None
+        for option in request.options:
+            peer = self._node.peers.find(option.route)
+            if option is request.first and _is_unreachable(option, peer):
+                return option, True  # it fails at once, so that the request can go elsewhere
+
+            may_start = self._may_start(request, option, peer, known, at_s)
+            if not may_start or _is_stale(option, peer, at_s):
+                continue
+
+            self._pipeline.estimator.update(option, peer, at_s)
+            if _is_safe_to_start(option, peer, at_s):
+                return option, True
+            if _is_worth_the_risk(option, peer, at_s):
+                risky = option
+        return risky, False
+
     def sum_waiting(self, request: DeviceRequest, peer: Peer | None) -> WorkAhead:
-        """Sum the device time and route load of the offloads queued ahead of a request, except
-        those expected to miss their deadlines.
+        """Sum the work of the offloads that wait ahead of a request, for the device and a route.
+
+        Offloads that are expected to miss their deadlines do not count.
         """
         ahead = WorkAhead()
         queue = self.queues.get(request.tenant, [])
-        for other in queue[: bisect_right(queue, _PRIORITY(request), key=_PRIORITY)]:
-            if (
-                not other.options
-                or (estimate := other.options[0].estimate).expected_at_s > other.due_at_s
-            ):
+        position = bisect_right(queue, _PRIORITY(request), key=_PRIORITY)
+        for other in queue[:position]:
+            if not other.options:
                 continue
-            if other.options[0].plan.top == DEVICE or (
-                request.deadline_s < other.deadline_s and request.overtakes(other)
-            ):
+            option = other.options[0]
+            estimate = option.estimate
+            if option.plan.top == DEVICE or estimate.expected_at_s > other.due_at_s:
+                continue
+            if request.deadline_s < other.deadline_s and request.overtakes(other):
                 continue
 
             ahead.device_s += estimate.local_s
-            if peer is not None and other.options[0].route in (None, peer.connection.name):
+            if peer is not None and option.route in (None, peer.connection.name):
                 ahead.uplink_bytes += estimate.uplink_bytes
                 ahead.edge_s += estimate.edge_load_s
                 ahead.cloud_s += estimate.cloud_load_s
@@ -366,9 +415,7 @@ class Dispatcher:
         return ahead
 
     def estimate_device_wait_s(self, request: DeviceRequest, at_s: float) -> float:
-        """The device's backlog before a request, including its own stages of the attempts that wait
-        for a credit.
-        """
+        """The device's backlog before a request, with its stages of the offloads that wait."""
         waiting_s = self.sum_waiting(request, None).device_s if self.queues else 0.0
         return self._node.scheduler.estimate_wait_s(request, at_s) + waiting_s
 
@@ -389,15 +436,13 @@ class Dispatcher:
         until_s = self._lag_guard.saturated_until_s
         if not request.is_late or at_s >= until_s:
             return False
-        self.retry_at_s = min(self.retry_at_s, until_s)
+        self._retry_by(until_s)
         return True
 
-    def _may_decide(self, request: DeviceRequest, known: dict[object, bool], at_s: float) -> bool:
-        """Whether a machine has a credit for a request.
+    def _may_decide(self, request: DeviceRequest, known: _KnownCredits, at_s: float) -> bool:
+        """Whether any machine has a credit for a request.
 
-        The device's counts only if it is fast enough, or if no server may return.
-
-        `known` keeps the responses for further requests of the tenant, while no attempt starts.
+        The device's credit counts only if the device is fast enough, or if no server may return.
         """
         routes = self._node.peers.routes
         for peer in routes:
@@ -412,21 +457,21 @@ class Dispatcher:
 
         backup_s = self._failover.estimate_backup_s(request, at_s)
         has_server = any(peer.connection.takes_work for peer in routes)
-        if not (has_server or self._failover.has_backup(request)):
+        if not has_server and not self._failover.has_backup(request):
             return True  # it fails at once, so that its client can do something else
 
-        return is_device_fast_enough(
-            backup_s, request.due_at_s - at_s, request.deadline_s, has_server
-        )
+        left_s = request.due_at_s - at_s
+        return is_device_fast_enough(backup_s, left_s, request.deadline_s, has_server=has_server)
 
     def _may_start(
         self,
         request: DeviceRequest,
         attempt: Attempt,
         peer: Peer | None,
-        known: dict[object, bool],
+        known: _KnownCredits,
         at_s: float,
     ) -> bool:
+        """Whether an attempt's last machine has a credit, and the late gate lets it pass."""
         if attempt.plan.top == DEVICE:
             return self._has_credit(request, None, DEVICE, known, at_s)
         if peer is None:
@@ -436,38 +481,41 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
+        """Whether late work may use the link now. If the late gate is closed, a timer is set."""
         open_at_s = self._late_gate.find_open_at_s(attempt.estimate.link_s)
         if at_s < open_at_s:
-            self.retry_at_s = min(self.retry_at_s, open_at_s)
+            self._retry_by(open_at_s)
             return False
         if not self._late_gate.is_protecting(at_s):
             return True
+
+        # Beside requests that can be on time, only one late attempt goes, and only on an idle link.
         if peer.connection.is_congested or peer.connection.view_link(at_s).outstanding_bytes:
             return False
-        return not any(each.request.is_late for each in peer.attempts.values())
+        return not any(other.request.is_late for other in peer.attempts.values())
 
     def _has_credit(
         self,
         request: DeviceRequest,
         peer: Peer | None,
         tier: int,
-        known: dict[object, bool],
+        known: _KnownCredits,
         at_s: float,
     ) -> bool:
-        if peer is not None and (
-            self._awaits_downlink(peer, at_s) or _is_link_stuck(peer.connection, request, at_s)
-        ):
-            return False
-        if peer is not None and not peer.attempts and not peer.connection.is_congested:
-            return peer.connection.takes_work
+        """Whether a tier of a route has a credit for a request. No peer stands for the device."""
+        if peer is not None:
+            up = peer.connection
+            if self._awaits_downlink(peer, at_s) or _is_link_stuck(up, request, at_s):
+                return False
+            if not peer.attempts and not up.is_congested:
+                return up.takes_work
 
         key = peer, tier, request.is_late, request.deadline_s
         if key not in known:
-            known[key] = (
-                self._has_idle_worker(request, at_s)
-                if peer is None
-                else self._has_open_window(request, peer, tier, at_s)
-            )
+            if peer is None:
+                known[key] = self._has_idle_worker(request, at_s)
+            else:
+                known[key] = self._has_open_window(request, peer, tier, at_s)
         return known[key]
 
     def _awaits_downlink(self, peer: Peer, at_s: float) -> bool:
@@ -478,55 +526,71 @@ class Dispatcher:
         until_s = peer.connection.estimate.abandoned_until_s
         if at_s >= until_s:
             return False
-        self.retry_at_s = min(self.retry_at_s, until_s)
+        self._retry_by(until_s)
         return True
 
     def _has_idle_worker(self, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the device's workers and batches have a free place for a request."""
         scheduler = self._pipeline.scheduler
-        attempts = [
-            *scheduler.queued.values(),
-            *(each for job in scheduler.running.values() for each in job.attempts.values()),
-        ]
+        attempts = list(scheduler.queued.values())
+        for job in scheduler.running.values():
+            attempts.extend(job.attempts.values())
+
         capacity = scheduler.capacities.find(request.hosted)
-        return (
-            len(_select_ahead(attempts, request, at_s)) < capacity.num_workers * capacity.max_batch
-        )
+        num_ahead = len(_select_ahead(attempts, request, at_s))
+        return num_ahead < capacity.num_workers * capacity.max_batch
 
     def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:
-        if not peer.connection.takes_work:
+        """Whether a server, the downlink and the uplink all have room for one more attempt."""
+        up = peer.connection
+        if not up.takes_work:
             return False
+
         ahead = _select_ahead(peer.attempts.values(), request, at_s)
-        if peer.connection.is_congested and not self._fits_congested_link(
-            peer.connection, len(ahead), at_s
-        ):
+        if up.is_congested and not self._fits_congested_link(up, len(ahead), at_s):
             self.link_full_at_s = at_s
             return False
         if not ahead:
             return True
-        if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
-            return False
-        if sum([each.estimate.link_share for each in ahead]) >= 1:
-            return False
 
-        link = peer.connection.view_link(at_s)
+        server_share = sum([each.estimate.window_share for each in ahead if each.plan.top == tier])
+        if server_share >= 1:
+            return False
+        downlink_share = sum([each.estimate.link_share for each in ahead])
+        if downlink_share >= 1:
+            return False
+        return self._has_uplink_room(up, ahead, at_s)
+
+    def _has_uplink_room(self, up: Connection, ahead: list[Attempt], at_s: float) -> bool:
+        """Whether the uplink is about to run out of data, and no acknowledgement is overdue.
+
+        If it still has too much to send, a timer is set.
+        """
+        link = up.view_link(at_s)
         # With a partitioned model, the device computes its part of the next attempt while the link
         # is still busy.
         local_s = max([each.estimate.local_s for each in ahead])
         wait_s = link.outstanding_bytes / link.rate_bytes_per_s - local_s
-        lead_s = compute_lead_s(peer.connection.estimate)
+        lead_s = compute_lead_s(up.estimate)
         if wait_s > lead_s:
             self.link_full_at_s = at_s
-            self.retry_at_s = min(self.retry_at_s, at_s + wait_s - lead_s / 2)
+            self._retry_by(at_s + wait_s - lead_s / 2)
         return wait_s <= lead_s and link.overdue_s < STALL_S
 
     def _fits_congested_link(self, up: Connection, num_ahead: int, at_s: float) -> bool:
+        """Whether congestion control allows one more attempt. During a pause, a timer is set."""
         congestion = up.estimate.congestion
         if up.num_others and at_s < congestion.paused_until_s:
-            self.retry_at_s = min(self.retry_at_s, congestion.paused_until_s)
+            self._retry_by(congestion.paused_until_s)
             return False
+
         # A cancelled upload still takes room.
         num_in_flight = max(num_ahead, len(up.list_transfers()))
         return fits_window(congestion, num_in_flight, up.num_others)
+
+    def _retry_by(self, at_s: float) -> None:
+        """Make sure that the waiting requests are scanned again by this time."""
+        self.retry_at_s = min(self.retry_at_s, at_s)
 
 
 def may_return(peer: Peer | None, at_s: float) -> bool:
@@ -548,8 +612,9 @@ def _is_link_stuck(up: Connection, request: Request, at_s: float) -> bool:
 
 
 def _awaits_only_small_responses(peer: Peer) -> bool:
-    """Whether a route is busy with attempts that will not measure its downlink, such as another
-    model's.
+    """Whether a route is busy only with attempts whose responses will not measure its downlink.
+
+    They may be those of another model, for example.
     """
     least_bytes = peer.connection.estimate.response_bytes / 2
     return bool(peer.attempts) and all(
@@ -561,81 +626,97 @@ def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:
     return attempt.plan.top > DEVICE and (peer is None or not peer.connection.takes_work)
 
 
-def _estimate_reserve_s(attempt: Attempt, peer: Peer | None) -> float:
-    if peer is None or attempt.plan.top == DEVICE:
-        return 0.0
-    return estimate_reserve_s(peer.connection.estimate.congestion)
+def _is_safe_to_start(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    """Whether an attempt is on time even with the usual error of its route's estimates."""
+    request = attempt.request
+    expected_at_s = attempt.estimate.expected_at_s
+    reserve_s = 0.0
+    if peer is not None and attempt.plan.top > DEVICE:
+        reserve_s = estimate_reserve_s(peer.connection.estimate.congestion)
+
+    has_reserve = expected_at_s + reserve_s <= request.due_at_s
+    left_s = request.due_at_s - at_s
+    return has_reserve and is_safe(expected_at_s - at_s, left_s, request.deadline_s)
+
+
+def _is_worth_the_risk(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    """Whether an attempt that is not safe should get a credit that no safe one takes."""
+    seems_on_time = attempt.estimate.expected_at_s <= attempt.request.due_at_s
+    may_be_on_time = seems_on_time or _may_try_anyway(attempt, peer, at_s)
+    return may_be_on_time and not _is_needless_risk(attempt, peer, at_s)
 
 
 def _is_stale(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    """Whether an attempt has waited so long that a newer one should get the congested link."""
     if peer is None or attempt.plan.top == DEVICE or not peer.connection.num_others:
         return False
     request = attempt.request
-    return is_stale(
-        peer.connection.estimate.congestion, request.due_at_s - at_s, request.deadline_s
-    )
+    congestion = peer.connection.estimate.congestion
+    return is_stale(congestion, request.due_at_s - at_s, request.deadline_s)
 
 
 def _is_needless_risk(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
-    if peer is None or not is_needless_risk(
-        peer.connection.estimate.congestion, attempt.estimate, attempt.request.due_at_s
-    ):
+    """Whether an attempt is barely on time, on an overloaded route that stays busy without it."""
+    if peer is None:
         return False
-    return not _may_try_anyway(attempt, peer, at_s)
+    congestion = peer.connection.estimate.congestion
+    is_needless = is_needless_risk(congestion, attempt.estimate, attempt.request.due_at_s)
+    return is_needless and not _may_try_anyway(attempt, peer, at_s)
 
 
 def _should_go_first(risky: Attempt, later: DeviceRequest) -> bool:
-    """Whether an attempt that is barely on time gets the credit, although a later request might be
-    safe.
-    """
+    """Whether a risky attempt gets the credit, although a later request might be safe."""
+    if later.is_late:
+        return True
     return risky.request.overtakes(later) and risky.estimate.expected_at_s <= risky.request.due_at_s
 
 
 def _may_try_anyway(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
-    """Whether a machine with a credit gets an attempt that seems too late, because the estimate may
-    be wrong.
+    """Whether an attempt that seems too late is tried anyway, because the estimate may be wrong.
 
-    A server does if it has nothing else of the tenant, or if its backlog includes other tenants,
-    for which the attempt need not wait.
+    The device always tries it. A server does if it has nothing else of the tenant, or if its
+    backlog includes other tenants, for which the attempt need not wait.
     """
-    if (
-        peer is None
-        or attempt.plan.top == DEVICE
-        or any(node.tenants for node in peer.connection.last_telemetry)
-    ):
+    if peer is None or attempt.plan.top == DEVICE:
+        return True
+    if any(server.tenants for server in peer.connection.last_telemetry):
         return True
     return not _select_ahead(peer.attempts.values(), attempt.request, at_s)
 
 
 def _select_scanned(queue: list[DeviceRequest]) -> list[DeviceRequest]:
-    """The oldest and the newest requests that can be on time, the oldest late ones, and the first
-    that waits for each machine.
+    """The requests of a queue that compete for a credit, in the order of the queue.
+
+    Of a long queue, these are the oldest and the newest requests that can be on time, the oldest
+    late ones, and the first that waits for each machine.
     """
     if len(queue) <= NUM_LATE_SCANNED:
         return queue
-    end = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)  # the late requests begin here
-    if end <= 2 * NUM_SCANNED:
-        return queue[: end + NUM_LATE_SCANNED]
+    first_late = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)
+    if first_late <= 2 * NUM_SCANNED:
+        return queue[: first_late + NUM_LATE_SCANNED]
 
+    oldest = range(NUM_SCANNED)
+    newest_and_late = range(
+        first_late - NUM_SCANNED, min(len(queue), first_late + NUM_LATE_SCANNED)
+    )
     machines = [
-        (each.options[0].route, each.options[0].plan.top) if each.options else None
-        for each in queue[:end]
+        (request.options[0].route, request.options[0].plan.top) if request.options else None
+        for request in queue[:first_late]
     ]
-    around_end = range(end - NUM_SCANNED, min(len(queue), end + NUM_LATE_SCANNED))
-    return [
-        queue[index]
-        for index in sorted({*range(NUM_SCANNED), *around_end, *map(machines.index, set(machines))})
-    ]
+    first_for_each_machine = map(machines.index, set(machines))
+    return [queue[index] for index in sorted({*oldest, *newest_and_late, *first_for_each_machine})]
 
 
 def _select_ahead(attempts: Iterable[Attempt], request: Request, at_s: float) -> list[Attempt]:
     """The attempts behind which a request would queue on their machine."""
+    if request.is_late:
+        return list(attempts)
+
     ahead = []
     for attempt in attempts:
         other = attempt.request
-        is_as_urgent = at_s < other.due_at_s and not request.overtakes(other)
-        if request.is_late or (
-            other.tenant == request.tenant and is_as_urgent and not other.is_late
-        ):
+        can_be_on_time = at_s < other.due_at_s and not other.is_late
+        if can_be_on_time and other.tenant == request.tenant and not request.overtakes(other):
             ahead.append(attempt)
     return ahead

@@ -10,17 +10,20 @@ The dispatcher starts the fastest of them.
                     cloud that is full, broken or lost
 
 A request is on at most one route at a time, and a backup may run beside that (a hedged request).
-The first response cancels the other. A request that the policy keeps on the device goes to one
-server if its computation fails, and if its privacy limit allows that. One that comes with its
-client's decision gets no further attempt. Neither does the first step of a cascade, which escalates
-instead, nor an escalation whose first response has been kept. A partitioned request that is merely
-late gets no backup while others pass through the device, because that would make several late.
+The first response cancels the other attempt. There are a few special cases:
+
+- A request that the policy keeps on the device goes to one server if its computation fails, and if
+  its privacy limit allows that.
+- A request that comes with its client's decision gets no further attempt. Neither does the first
+  step of a cascade, which escalates instead, nor an escalation whose first response has been kept.
+- A partitioned request that is merely late gets no backup while others pass through the device,
+  because that would make several late.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -32,21 +35,29 @@ from drlctl.runtime.core.latency import choose_backup
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, Plan
 from drlctl.runtime.core.peers import heartbeat
-from drlctl.runtime.core.pipeline import is_encoded
+from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.core.pipeline import needs_worker
 from drlctl.runtime.core.request import Attempt, Failed, Response
-from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages import TIERS, Decision, Status
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 LEAST_ACCURACY_SHARE = 0.8
 """A backup is at least this accurate, relative to the best variant.
 
-Graceful degradation has its own limit instead.
+A much lower share would trade a late response for one that is often wrong, and a share near 1 would
+leave no faster backup. Graceful degradation has its own limit instead.
+"""
+MAX_SENDS = 2
+"""The most attempts of a request on servers.
+
+Two let a request survive the loss of a server. More would add load just when fewer servers are
+left.
 """
 REFUSALS = ("overload", "deadline")
+"""The statuses of attempts that have failed for lack of time or room, and not by an error."""
 ON_DEVICE = ("queued", "computing")
-MAX_SENDS = 2
-"""Most attempts of a request on servers. More would add load just when fewer servers are left."""
+"""The states of an attempt while the device works on it."""
 
 
 def decide_device_only(manifest: Manifest) -> Decision:
@@ -60,43 +71,52 @@ def list_backup_decisions(
     max_loss: LossLevel = LossLevel.DEGRADED,
     absent: Container[str] = (),
 ) -> tuple[Decision, ...]:
-    """The allowed variants and exits on the device, from the most accurate to the fastest.
+    """List the allowed variants and exits on the device, from the most accurate to the fastest.
 
-    Without any: the whole network.
+    Each is faster than the one before. If none is allowed, the only backup is the full model.
 
-    `absent`: the variants that do not fit the device's memory.
+    Args:
+        manifest: The model.
+        allowance: The lossy choices that the owner permits.
+        max_loss: The highest level of loss that the request accepts.
+        absent: The variants that do not fit the device's memory.
+    """
+    accuracies = _list_accuracies(manifest, allowance, max_loss, absent)
+    times_s = {decision: manifest.expected_s(decision, "device") for decision in accuracies}
+    usable = [decision for decision in accuracies if times_s[decision] < math.inf]
+    if not usable:
+        return (decide_device_only(manifest),)
+
+    degraded = {each for each in usable if allowance.classify(manifest, each) == LossLevel.DEGRADED}
+    best, *others = sorted(
+        usable, key=lambda each: (each in degraded, -accuracies[each], times_s[each])
+    )
+    least_accuracy = LEAST_ACCURACY_SHARE * accuracies[best]
+
+    backups = [best]
+    for decision in others:
+        is_accurate = decision in degraded or accuracies[decision] >= least_accuracy
+        if is_accurate and times_s[decision] < times_s[backups[-1]]:
+            backups.append(decision)
+    return tuple(backups)
+
+
+def _list_accuracies(
+    manifest: Manifest, allowance: Allowance, max_loss: LossLevel, absent: Container[str]
+) -> dict[Decision, float]:
+    """The accuracy of each allowed decision on the device.
+
+    That is its agreement with the full model where the build has measured one, or else its
+    validation accuracy.
     """
     accuracies = {}
     for name, info in sorted(manifest.variants.items()):
         for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
             decision = manifest.decide_on_device(name, exit)
             if name not in absent and allowance.classify(manifest, decision) <= max_loss:
-                accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
-
-    times_s = {
-        decision: time_s
-        for decision in accuracies
-        if (time_s := manifest.expected_s(decision, "device")) < math.inf
-    }
-    degraded = {
-        each for each in times_s if allowance.classify(manifest, each) == LossLevel.DEGRADED
-    }
-    ranked = sorted(times_s, key=lambda each: (each in degraded, -accuracies[each], times_s[each]))
-    backups = ranked[:1]
-    for each in ranked[1:]:
-        is_accurate = (
-            each in degraded or accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[ranked[0]]
-        )
-        if is_accurate and times_s[each] < times_s[backups[-1]]:
-            backups.append(each)
-    return tuple(backups) or (decide_device_only(manifest),)
-
-
-def _needs_worker(attempt: Attempt) -> bool:
-    """Whether the device computes stages of an attempt, or encodes its input."""
-    request = attempt.request
-    is_ready = is_encoded(request.payload, attempt.plan.decision, request.hosted.manifest)
-    return attempt.plan.has_stages[DEVICE] or not is_ready
+                agreement = estimate_agreement(manifest, decision)
+                accuracies[decision] = agreement if agreement else accuracy
+    return accuracies
 
 
 class Failover:
@@ -114,70 +134,74 @@ class Failover:
     def list_options(
         self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float
     ) -> list[Attempt]:
-        """The attempts that a request may add to its waiting ones.
+        """List the attempts that a request may add to its waiting ones.
 
-        `tried`: its attempts so far, first the one that was decided.
+        Args:
+            request: A request that has failed or is at risk.
+            tried: Its attempts so far, starting with the one that was decided.
+            at_s: The current time.
         """
         first = tried[0]
-        failures = [each.end for each in tried if isinstance(each.end, Failed)]
-        is_broken = any(each.status not in REFUSALS for each in failures)
-        if (
-            request.submit.decision is not None
-            or first.is_first_step
-            or request.first_round is not None
-        ):
+        is_pinned_by_client = request.submit.decision is not None
+        has_kept_response = request.first_round is not None
+        if is_pinned_by_client or first.is_first_step or has_kept_response:
             return []
-        if first.plan.top == DEVICE or self._has_failed_on_sick_device(first):
+        if _is_local(first) or self._has_failed_on_sick_device(first):
             return self._list_rescues(request, tried)
-        if not (self._hedges or is_broken):
-            return []
-        if any(
-            each.plan.top == DEVICE
-            and isinstance(each.end, Failed)
-            and each.end.status not in REFUSALS
-            for each in tried
-        ):
-            # The input is probably to blame, and must not open the circuit breaker of yet another
-            # server.
+        if not self._may_fail_over(tried):
             return []
 
         options = []
-        would_block = first.plan.has_stages[DEVICE] and not is_broken and self._is_feeding_server()
-        if not would_block and all(
-            each.plan.top > DEVICE and each.state not in ON_DEVICE for each in tried
-        ):
-            options += [self._make_backup(request, at_s)] if self.has_backup(request) else []
-
-        num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
-        if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
+        if self._may_run_backup(request, tried):
+            options.append(self._make_backup(request, at_s))
+        if _may_send_again(request, tried):
             options += self._list_servers(request, first.plan, tried)
         return options
 
+    def _may_fail_over(self, tried: Sequence[Attempt]) -> bool:
+        """Whether an offloaded request gets any further attempt."""
+        errors = [attempt for attempt in tried if _has_error(attempt)]
+        if any(_is_local(attempt) for attempt in errors):
+            # The backup has failed too, so the input is probably to blame. It must not open the
+            # circuit breaker of yet another server.
+            return False
+        return self._hedges or bool(errors)
+
+    def _may_run_backup(self, request: DeviceRequest, tried: Sequence[Attempt]) -> bool:
+        """Whether the device may start to compute an offloaded request itself."""
+        if any(_is_local(attempt) or attempt.state in ON_DEVICE for attempt in tried):
+            return False
+
+        # A request that is merely late must not hold up other partitioned requests.
+        is_partitioned = tried[0].plan.has_stages[DEVICE]
+        is_merely_late = not any(_has_error(attempt) for attempt in tried)
+        if is_partitioned and is_merely_late and self._is_feeding_server():
+            return False
+        return self.has_backup(request)
+
     def _list_rescues(self, request: DeviceRequest, tried: Sequence[Attempt]) -> list[Attempt]:
-        """The attempts that send the input to a server, after the device has failed to compute it."""
+        """The attempts that send the input to a server, after the device has failed on it."""
         local = tried[0]
         has_failed = local.has_failed_on_device or self._has_failed_on_sick_device(local)
         if len(tried) > 1 or not has_failed:
             return []
-        return self._list_whole_offloads(request, local.plan.decision, ())
+        return self._list_whole_offloads(request, local.plan.decision)
 
     def _has_failed_on_sick_device(self, attempt: Attempt) -> bool:
         """Whether a failed attempt needs the device, which has fallen sick since the decision."""
-        return self._node.is_sick and isinstance(attempt.end, Failed) and _needs_worker(attempt)
+        has_failed = isinstance(attempt.end, Failed)
+        return self._node.is_sick and has_failed and needs_worker(attempt, DEVICE)
 
-    def _list_whole_offloads(
-        self, request: DeviceRequest, decided: Decision, tried: Sequence[Attempt]
-    ) -> list[Attempt]:
-        """The attempts that leave all stages to a reachable server, if the privacy limit allows
-        that.
-        """
+    def _list_whole_offloads(self, request: DeviceRequest, decided: Decision) -> list[Attempt]:
+        """The attempts that leave all stages to a reachable server, within the privacy limit."""
         manifest = request.hosted.manifest
         decision = replace(decided, cuts=(0, manifest.end(decided)), codec=IDENTITY)
         if manifest.get_similarity(decision) > request.max_similarity:
             return []
-        options = self._list_servers(request, request.hosted.plan(decision), tried)
+
+        options = self._list_servers(request, request.hosted.plan(decision), tried=())
         reachable = {peer.name for peer in self._node.peers.routes if peer.connection.takes_work}
-        return [each for each in options if each.route in reachable]
+        return [option for option in options if option.route in reachable]
 
     def _is_feeding_server(self) -> bool:
         """Whether the device has its part of an offloaded request to compute."""
@@ -188,71 +212,67 @@ class Failover:
         )
 
     def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
+        """An attempt on the device, with the most accurate backup that is fast enough."""
         scheduler = self._node.scheduler
         backups = self._get_backups(request)
         times_s = [scheduler.estimate_s(request, plan, at_s) for plan in backups]
-        plan = backups[
-            choose_backup(
-                times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s
-            )
-        ]
+        wait_s = scheduler.estimate_wait_s(request, at_s)
+        left_s = request.due_at_s - at_s
+
+        plan = backups[choose_backup(times_s, wait_s, left_s)]
         self._limiter.reserve(request, plan)
         return Attempt(request, plan)
 
     def _list_servers(
         self, request: DeviceRequest, first: Plan, tried: Sequence[Attempt]
     ) -> Iterator[Attempt]:
+        """Yield one attempt for each route that may still compute the plan `first`."""
         peers = self._node.peers
-        cut = first.decision.cuts[0]
-        waiting = [peers.find(each.route) for each in request.options]
+        awaited = [peers.find(option.route) for option in request.options]
         for peer in peers.routes:
-            up = peer.connection
-            # The tiers of this route that have refused or failed the request. The loss of the whole
-            # route does not count.
-            failed = {
-                each.plan.top: each.end.status
-                for each in tried
-                if isinstance(each.end, Failed)
-                and each.plan.top > DEVICE
-                and peers.find(each.route) is peer
-                if each.end.status != "peer_lost" or each.answered_at_s
-            }
-            if (
-                peer in waiting
-                or failed.get(EDGE) in REFUSALS
-                or not (self._hedges or up.takes_work)
-            ):
-                continue
-            if EDGE in failed and any(
-                other.connection.takes_work for other in peers.routes if other is not peer
-            ):
-                # A broken edge may also fail to forward, and only one more attempt is allowed.
+            failures = self._find_failures(peer, tried)
+            if peer in awaited or not self._may_try_route(peer, failures):
                 continue
 
-            tiers = [
-                tier for tier in (EDGE, CLOUD) if TIERS[tier] in up.servers and tier not in failed
-            ]
-            tiers = [tier for tier in tiers if TIERS[tier] not in peer.breakers.sick]
-            needs_sick_edge = first.has_stages[EDGE] and "edge" in peer.breakers.sick
-            if first.top in tiers and not (up.leads_to_cloud or needs_sick_edge):
-                cuts = first.decision.cuts
-            elif tiers:
-                cuts = (
-                    cut,
-                    cut if tiers[0] == CLOUD else request.hosted.manifest.end(first.decision),
-                )
-            else:
-                continue
+            cuts = _choose_cuts(request.hosted.manifest, first, peer, failures)
+            if cuts is not None:
+                plan = request.hosted.plan(replace(first.decision, cuts=cuts))
+                yield Attempt(request, plan, peer.name)
 
-            yield Attempt(
-                request, request.hosted.plan(replace(first.decision, cuts=cuts)), peer.name
-            )
+    def _find_failures(self, peer: Peer, tried: Sequence[Attempt]) -> dict[int, Status]:
+        """The tiers of a route that have refused or failed a request, each with its status.
+
+        The loss of the whole route does not count, because it may come back.
+        """
+        failures: dict[int, Status] = {}
+        for attempt in tried:
+            if not isinstance(attempt.end, Failed) or _is_local(attempt):
+                continue
+            was_route_lost = attempt.end.status == "peer_lost" and not attempt.answered_at_s
+            if self._node.peers.find(attempt.route) is peer and not was_route_lost:
+                failures[attempt.plan.top] = attempt.end.status
+        return failures
+
+    def _may_try_route(self, peer: Peer, failures: Mapping[int, Status]) -> bool:
+        """Whether a route is worth an attempt, after these failures of its tiers."""
+        if not self._hedges and not peer.connection.takes_work:
+            return False
+        if EDGE not in failures:
+            return True
+        if failures[EDGE] in REFUSALS:
+            return False
+
+        # A broken edge may also fail to forward to the cloud, and only one more attempt is allowed.
+        # So any other route is better.
+        routes = self._node.peers.routes
+        return not any(other.connection.takes_work for other in routes if other is not peer)
 
     def estimate_backup_s(self, request: DeviceRequest, at_s: float) -> float:
         """The time of a request's fastest backup, without waiting."""
         return self._node.scheduler.estimate_s(request, self._get_backups(request)[-1], at_s)
 
     def _get_backups(self, request: DeviceRequest) -> list[Plan]:
+        """The plans of a request's backups, from the most accurate to the fastest."""
         hosted = request.hosted
         max_loss = self._limiter.find_max_loss(request)
         absent = self._list_absent(request)
@@ -275,10 +295,10 @@ class Failover:
     def fit_to_device(
         self, request: DeviceRequest, decided: Attempt, at_s: float
     ) -> Attempt | Failed:
-        """The decided attempt, or else one that avoids a sick device, and variants that it lacks.
+        """Return the decided attempt, or a replacement if the device cannot do its part.
 
-        Policies avoid such variants, but must choose something in overload, in an outage and under
-        a privacy limit.
+        The device may be sick, or lack the memory for the variant. Policies avoid such variants,
+        but must choose something in overload, in an outage and under a privacy limit.
         """
         if self._node.is_sick:
             return self._bypass_device(request, decided)
@@ -286,37 +306,46 @@ class Failover:
         absent = self._list_absent(request)
         if not absent:
             return decided
-        decision = decided.plan.decision
-        is_held = decision.variant not in absent or not decided.plan.has_stages[DEVICE]
-        has_server = any(peer.connection.takes_work for peer in self._node.peers.routes)
-        if is_held and (
-            has_server or self.has_backup(request) or request.submit.decision is not None
-        ):
-            return decided
 
+        plan = decided.plan
+        needs_absent_variant = plan.has_stages[DEVICE] and plan.decision.variant in absent
+        if not needs_absent_variant:
+            has_server = any(peer.connection.takes_work for peer in self._node.peers.routes)
+            if has_server or self.has_backup(request) or request.submit.decision is not None:
+                return decided
+        return self._replace_absent_variant(request, plan.decision, at_s)
+
+    def _replace_absent_variant(
+        self, request: DeviceRequest, decision: Decision, at_s: float
+    ) -> Attempt | Failed:
+        """Offload all stages, or else use a variant that the device holds, or else fail."""
         lack = f"{decision.model}/{decision.variant} does not fit the device's memory"
         if request.submit.decision is not None:
             return Failed("bad_input", f"{lack}; choose a decision without stages on the device")
-        if offloads := self._list_whole_offloads(request, decision, ()):
+
+        offloads = self._list_whole_offloads(request, decision)
+        if offloads:
             return offloads[0]
         if self.has_backup(request):
             return self._make_backup(request, at_s)
+
         if request.max_similarity < 1:
-            return Failed(
-                "overload",
-                f"{lack}, and the privacy limit or a used-up traffic budget forbids sending the"
-                " input",
-            )
+            obstacle = "the privacy limit or a used-up traffic budget forbids sending the input"
+            return Failed("overload", f"{lack}, and {obstacle}")
         return Failed("peer_lost", f"{lack}, and no server is reachable")
 
     def _bypass_device(self, request: DeviceRequest, decided: Attempt) -> Attempt:
-        """An attempt without the device's worker. If there is none, the decided one tells why."""
-        if request.submit.decision is not None or not _needs_worker(decided):
+        """An attempt that needs no worker of the device, on the decided route if possible.
+
+        If there is none, the decided attempt stays, and its failure tells the client why.
+        """
+        if request.submit.decision is not None or not needs_worker(decided, DEVICE):
             return decided
-        offloads = self._list_whole_offloads(request, decided.plan.decision, ())
+        offloads = self._list_whole_offloads(request, decided.plan.decision)
         return min(offloads, key=lambda each: each.route != decided.route, default=decided)
 
     def _list_absent(self, request: DeviceRequest) -> tuple[str, ...]:
+        """The variants of a request's model that do not fit the device's memory."""
         return self._node.scheduler.capacities.find(request.hosted).speed.absent
 
     # ------------------------------------------------------------ the health of servers
@@ -328,23 +357,78 @@ class Failover:
                 heartbeat.hurry(peer.connection.heartbeat, at_s)
 
     def judge(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
-        """Tell the circuit breakers whether the outputs of an attempt were valid.
-
-        If the device's own outputs are invalid too, the input was to blame, so the breakers of the
-        request's servers close again.
-        """
+        """Tell the circuit breakers whether the outputs of an attempt were valid."""
         is_valid = isinstance(attempt.end, Response)
-        for judged in [attempt] if attempt.answered_at_s or is_valid else request.attempts:
-            if not judged.answered_at_s or (peer := self._node.peers.find(judged.route)) is None:
-                continue
-            if is_valid:
-                # Each server on the way has added a span. An edge that has only forwarded the
-                # request has proven nothing.
-                peer.breakers.note_response(
-                    TIERS[2 - judged.plan.has_stages[EDGE] : 1 + len(judged.upstream_spans)]
-                )
-            elif judged is not attempt:
-                peer.breakers.note_response([TIERS[judged.plan.top]])
-            # Else the server is not to blame.
-            elif request.submit.decision is None and not request.has_failed_on_device:
-                peer.breakers.note_failure(TIERS[judged.plan.top], at_s)
+        if not attempt.answered_at_s:  # the device has computed it
+            if not is_valid:
+                self._clear_servers(request)
+            return
+
+        peer = self._node.peers.find(attempt.route)
+        if peer is None:
+            return
+
+        if is_valid:
+            # An edge that has only forwarded the request has proven nothing.
+            first_tier = EDGE if attempt.plan.has_stages[EDGE] else CLOUD
+            last_tier = len(attempt.upstream_spans)  # each server on the way has added a span
+            peer.breakers.note_response(TIERS[first_tier : last_tier + 1])
+        elif request.submit.decision is None and not request.has_failed_on_device:
+            # A client's own decision, or an input on which the device fails too, is not the
+            # server's fault.
+            peer.breakers.note_failure(TIERS[attempt.plan.top], at_s)
+
+    def _clear_servers(self, request: DeviceRequest) -> None:
+        """Close the breakers of the servers that have answered a request.
+
+        The device's own outputs are invalid too, so the input was to blame.
+        """
+        for attempt in request.attempts:
+            peer = self._node.peers.find(attempt.route)
+            if attempt.answered_at_s and peer is not None:
+                peer.breakers.note_response([TIERS[attempt.plan.top]])
+
+
+def _is_local(attempt: Attempt) -> bool:
+    return attempt.plan.top == DEVICE
+
+
+def _has_error(attempt: Attempt) -> bool:
+    """Whether an attempt has failed for a reason other than load."""
+    return isinstance(attempt.end, Failed) and attempt.end.status not in REFUSALS
+
+
+def _may_send_again(request: DeviceRequest, tried: Sequence[Attempt]) -> bool:
+    """Whether no attempt is running, and fewer than `MAX_SENDS` have started for servers."""
+    if any(attempt.state not in ("new", "ended") for attempt in tried):
+        return False
+    sent = [attempt for attempt in tried if attempt in request.attempts and not _is_local(attempt)]
+    return len(sent) < MAX_SENDS
+
+
+def _choose_cuts(
+    manifest: Manifest, first: Plan, peer: Peer, failed_tiers: Container[int]
+) -> tuple[int, int] | None:
+    """The partition points for another attempt on a route; None if no tier of it is usable.
+
+    Those of the plan `first` stay if the route can follow them. Otherwise the nearest usable tier
+    computes all stages after the device's.
+    """
+    up = peer.connection
+    sick = peer.breakers.sick
+    usable = [
+        tier
+        for tier in (EDGE, CLOUD)
+        if TIERS[tier] in up.servers and tier not in failed_tiers and TIERS[tier] not in sick
+    ]
+    if not usable:
+        return None
+
+    needs_sick_edge = first.has_stages[EDGE] and "edge" in sick
+    if first.top in usable and not up.leads_to_cloud and not needs_sick_edge:
+        return first.decision.cuts
+
+    device_cut = first.decision.cuts[0]
+    if usable[0] == CLOUD:
+        return device_cut, device_cut
+    return device_cut, manifest.end(first.decision)

@@ -17,7 +17,10 @@ from drlctl.runtime.messages import Decision, NodeTelemetry
 from drlctl.runtime.messages.goals import InfeasibleSlo
 
 NOISE_FACTOR = 1.2
-"""The estimate must exceed the SLO by this factor, because measured speeds vary."""
+"""The estimate must exceed the SLO by this factor, because measured speeds vary.
+
+Near 1, noise would raise false warnings. A much larger factor would hide SLOs that cannot be met.
+"""
 
 
 class ReachedMachine(NamedTuple):
@@ -33,9 +36,19 @@ def find_infeasible_slo(
     fastest_s: Mapping[str, float],
     at_s: float,
 ) -> InfeasibleSlo | None:
-    """The first model that cannot meet the SLO. `fastest_s`: as in `SloCounter`."""
+    """Find the first model that cannot meet the SLO.
+
+    Args:
+        node: The device.
+        policies: The policy of each model, by the model's name.
+        fastest_s: For each model version, the lowest latency of a response that was on time.
+        at_s: The current time.
+    """
     slo_s = node.limits.deadline_s
-    if not slo_s or (machines := _list_machines(node, at_s)) is None:
+    if not slo_s:
+        return None
+    machines = _list_machines(node, at_s)
+    if machines is None:
         return None
 
     for model, policy in policies.items():
@@ -81,8 +94,6 @@ def _estimate_least_s(
     for telemetry, round_trip_s in machines:
         speed = telemetry.speeds[hosted.version]
         if decision.variant not in speed.absent:
-            latencies_s.append(
-                round_trip_s
-                + reference_s * speed.get_slowdown(decision.variant) * telemetry.time_factor
-            )
+            compute_s = reference_s * speed.get_slowdown(decision.variant) * telemetry.time_factor
+            latencies_s.append(round_trip_s + compute_s)
     return min(latencies_s, default=math.inf)

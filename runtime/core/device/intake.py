@@ -1,5 +1,6 @@
-"""The intake of a device: it checks a client's Submit, applies the limits on unfinished requests,
-and builds the request.
+"""The intake of a device, which turns a client's Submit into a request.
+
+It checks the input and the options, and applies the limits on unfinished requests.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from typing import Protocol
 
 import msgspec
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.accounts import is_used_up
 from drlctl.runtime.core.clients import KnownClient
 from drlctl.runtime.core.device.ledger import Ledger
@@ -21,7 +23,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Submit
 from drlctl.runtime.transport.codecs import PACKED
-from drlctl.runtime.transport.codecs.payload import IDENTITY
+from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 
@@ -36,7 +38,10 @@ class Assigned(msgspec.Struct, frozen=True):
 
 
 class Assigner(Protocol):
-    """Chooses the model version and the policy of each request (runtime/node/features/canary.py)."""
+    """Chooses the model version and the policy of each request.
+
+    runtime/node/features/canary.py implements it.
+    """
 
     def assign(self, model: str, version: str, *, takes_turns: bool = True) -> Assigned | None:
         """The model and the policy for the next request.
@@ -49,10 +54,7 @@ class Assigner(Protocol):
 
 
 class Intake:
-    """Turns a client's Submit into a request.
-
-    `ledger`: the device's budgets of traffic and energy.
-    """
+    """Checks new requests against their model, and against the device's limits and budgets."""
 
     def __init__(
         self, node: NodeMachine, assigner: Assigner, max_in_flight: int, ledger: Ledger
@@ -86,45 +88,14 @@ class Intake:
         hosted = assigned.hosted
         manifest = hosted.manifest
         payload = event.payload
-        variant = next(iter(manifest.variants))
         is_file = manifest.is_file(payload.specs)
+        variant = next(iter(manifest.variants))
         if not is_file:
             manifest.check_tensors(variant, 0, payload.specs)
-        if submit.wants_objects and not (
-            manifest.is_detector and (is_file or payload.specs == manifest.inputs)
-        ):
-            raise InvalidInput(
-                "wants_objects needs a detector, and one image as a file or as pixels; request the"
-                " tensors instead"
-            )
-        if submit.omitted and (
-            submit.wants_objects or not set(submit.omitted) <= set(list_optional_outputs(manifest))
-        ):
-            raise InvalidInput(
-                "a request for tensors may omit only the outputs"
-                f" {list_optional_outputs(manifest)}, got {submit.omitted}"
-            )
-        if submit.tenant and self._node.spec.tenancy.choose_lane(submit.tenant) not in self._shares:
-            raise InvalidInput(
-                f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}"
-            )
-        if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):
-            raise InvalidInput(
-                f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got"
-                f" codec {payload.codec}"
-            )
-        if submit.decision is not None:
-            plan = check_decision(
-                hosted,
-                submit.decision,
-                self.find_max_similarity(submit, with_budget=False),
-                self._node.counters,
-            )
-            if submit.exact and plan.losses:
-                raise InvalidInput(
-                    f"the request demands an exact response, but its decision uses {plan.losses};"
-                    " leave out one of them"
-                )
+        _check_wanted_outputs(submit, manifest, payload, is_file=is_file)
+        self._check_tenant(submit.tenant)
+        _check_codec(payload, is_file=is_file)
+        self._check_own_decision(submit, hosted)
 
         hosted.allowance = self._node.limits.allowance
         left_s = submit.deadline_s - submit.waited_s
@@ -152,17 +123,36 @@ class Intake:
             turn=assigned.turn,
         )
 
-    def find_max_similarity(self, submit: Submit, *, with_budget: bool) -> float:
-        """The strictest privacy limit of device, tenant and request.
+    def _check_tenant(self, tenant: str) -> None:
+        if tenant and self._node.spec.tenancy.choose_lane(tenant) not in self._shares:
+            raise InvalidInput(
+                f"tenant {tenant!r} does not exist; this node has {sorted(self._shares)}"
+            )
 
-        `with_budget`: nothing may leave while traffic is used up.
+    def _check_own_decision(self, submit: Submit, hosted: HostedModel) -> None:
+        """Raise InvalidInput if the client's decision conflicts with the model or the request."""
+        if submit.decision is None:
+            return
+
+        max_similarity = self.find_max_similarity(submit, with_budget=False)
+        plan = check_decision(hosted, submit.decision, max_similarity, self._node.counters)
+        if submit.exact and plan.losses:
+            raise InvalidInput(
+                f"the request demands an exact response, but its decision uses {plan.losses};"
+                " leave out one of them"
+            )
+
+    def find_max_similarity(self, submit: Submit, *, with_budget: bool) -> float:
+        """The strictest of the privacy limits of device, tenant and request.
+
+        With `with_budget`, it is 0 while the traffic budget is used up, so that nothing is sent.
         """
         if with_budget and self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return 0.0
+
         of_tenant = self._similarities[self._node.spec.tenancy.choose_lane(submit.tenant)]
-        return min(
-            self._node.limits.find_max_similarity(submit.tenant), submit.max_similarity, of_tenant
-        )
+        of_owner = self._node.limits.find_max_similarity(submit.tenant)
+        return min(of_owner, submit.max_similarity, of_tenant)
 
     def find_refusal(self) -> Failed | None:
         """Why the device takes no request now, however few it has; else None."""
@@ -173,23 +163,52 @@ class Intake:
         return None
 
     def find_limit(self, request: DeviceRequest) -> tuple[str, str] | None:
-        """The counter and the message of a limit on unfinished requests that this one would exceed;
-        else None.
+        """Find a limit on unfinished requests that a new one would exceed.
+
+        Returns:
+            The name of the limit's counter and a message for the client; None if the request fits.
         """
         pipeline = self._node.pipeline
         if len(pipeline.requests) >= self._max_in_flight:
             return "refused_queue_full", f"{self._max_in_flight} requests are in flight"
-        if (
-            pipeline.requests
-            and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes))
-            is not None
-        ):
-            return "refused_memory", no_room
+
+        if pipeline.requests:
+            no_room = pipeline.explain_no_room(request.tenant, request.input_bytes)
+            if no_room is not None:
+                return "refused_memory", no_room
+
         if len(self._shares) > 1:
             share = self._shares[self._node.spec.tenancy.choose_lane(request.tenant)]
             if pipeline.usage.get_usage(request.tenant).num_requests >= share:
-                return (
-                    "refused_tenant_full",
-                    f"tenant {request.tenant!r} has its share of requests in flight already",
-                )
+                text = f"tenant {request.tenant!r} has its share of requests in flight already"
+                return "refused_tenant_full", text
         return None
+
+
+def _check_wanted_outputs(
+    submit: Submit, manifest: Manifest, payload: Payload, *, is_file: bool
+) -> None:
+    """Raise InvalidInput if the model cannot give objects, or omit outputs, as the client asks."""
+    if submit.wants_objects:
+        is_one_image = is_file or payload.specs == manifest.inputs
+        if not manifest.is_detector or not is_one_image:
+            raise InvalidInput(
+                "wants_objects needs a detector, and one image as a file or as pixels; request the"
+                " tensors instead"
+            )
+
+    if submit.omitted:
+        optional = list_optional_outputs(manifest)
+        if submit.wants_objects or not set(submit.omitted) <= set(optional):
+            raise InvalidInput(
+                f"a request for tensors may omit only the outputs {optional}, got {submit.omitted}"
+            )
+
+
+def _check_codec(payload: Payload, *, is_file: bool) -> None:
+    is_packed_tensor = payload.codec == PACKED and not is_file
+    if payload.codec != IDENTITY and not is_packed_tensor:
+        raise InvalidInput(
+            f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got"
+            f" codec {payload.codec}"
+        )

@@ -1,5 +1,4 @@
-"""Admission control for the device's own event loop, when requests come faster than it handles
-them.
+"""Admission control for the device's event loop, when requests come faster than it handles them.
 
 Every request passes the loop several times. Once the loop has a standing queue, all of them are
 late, although the servers may be idle. A shed request needs no decision or transfer, so shedding
@@ -15,15 +14,29 @@ import math
 from drlctl.runtime.core.admission import STALL_S
 
 TARGET_SHARE = 0.1
-"""The share of its deadline for which a request may wait for the loop, each time that it passes."""
+"""The share of its deadline for which a request may wait for the loop, each time that it passes.
+
+It passes several times, so a much larger share would use up the deadline. A much smaller one would
+shed requests that can be on time.
+"""
 MIN_TARGET_S = 0.01
-"""A shorter wait is usual on a busy host, whatever the load."""
+"""A shorter wait never counts as too long, because it is usual on a busy host at any load."""
 STANDING_SHARE = 0.7
-"""A queue is a standing one if requests have waited in it for this share of the recent time."""
+"""A queue is a standing one if requests have waited in it for this share of the recent time.
+
+With a much smaller share, a burst would shed requests. Near 1, shedding would begin late or never.
+"""
 MIN_MEMORY_S = 0.5
-"""The recent time is this long, or one deadline if that is longer."""
+"""The recent time is this long, or one deadline if that is longer.
+
+It is many times `STALL_S`, so that a few pauses of the host do not look like a standing queue.
+"""
 SATURATED_S = 2.0
-"""The loop counts as saturated for this long after a request was shed."""
+"""The loop counts as saturated for this long after a request was shed, and late work waits.
+
+With a much shorter time, late work would take the CPU time that shedding has just freed. With a
+much longer one, it would time out beside an idle loop.
+"""
 
 
 def is_long_lag(lag_s: float, deadline_s: float) -> bool:
@@ -38,6 +51,7 @@ class LagGuard:
         self.saturated_until_s = -math.inf
         """Until then, the loop has no spare capacity for late work."""
         self._queued_share = 0.0
+        """The share of the recent time in which requests have waited. It fades exponentially."""
         self._last_at_s = -math.inf
 
     def admit(self, lag_s: float, deadline_s: float, at_s: float) -> bool:

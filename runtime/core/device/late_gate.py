@@ -16,24 +16,38 @@ from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_S
 from drlctl.runtime.core.request import Attempt
 
 PAUSE_FACTOR = 50
-"""A miss closes the link for this many transfers, so late work costs at most 2 % of its capacity.
+"""A miss closes the link to late work for the time of this many transfers.
+
+So late work that causes misses costs at most 2 % of the link's capacity. With a much larger factor,
+a rare miss would hold late work back for long.
 """
 LONGEST_PAUSE_S = 3.0
-"""The link opens this long after the last miss at the latest."""
+"""The link opens this long after the last miss at the latest.
+
+Pauses add up, so without a limit late work would still wait long after an overload has ended.
+"""
 PROTECTED_S = 10.0
-"""How long a timely response shows that the SLO can be met. It outlasts a dip or a stall."""
+"""How long a response that was on time shows that the SLO can be met.
+
+It outlasts a dip or a stall. With a much longer time, late work would keep waiting although no
+request can be on time any more.
+"""
 
 
 class LateGate:
-    """The gate of one device."""
+    """Opens and closes the links of one device for late work."""
 
     def __init__(self) -> None:
         self._paused_until_s = -math.inf
         self._protected_until_s = -math.inf
         self._offloaded_at_s = -math.inf
+        """When the last request that was not late went to a server."""
         self._trickle_at_s = -math.inf
+        """When the next long transfer of late work may go, even without a quiet time."""
         self._pause_s = 0.0
+        """The time that the next miss adds to the pause."""
         self._slack_s = math.inf
+        """The time that the last offload that was not late had to spare."""
 
     def note_offload(self, attempt: Attempt, num_others: int, at_s: float) -> None:
         """An attempt goes to a server, whose `num_others` other devices may share the link."""
@@ -61,10 +75,11 @@ class LateGate:
         return at_s < min(self._protected_until_s, self._offloaded_at_s + QUIET_S)
 
     def find_open_at_s(self, link_s: float) -> float:
-        """From when late work may be sent that occupies the link for this long."""
+        """The earliest time for sending late work that occupies the link for `link_s`."""
         open_at_s = min(self._paused_until_s, self._protected_until_s)
-        if link_s > SLACK_SHARE * self._slack_s:
-            # This holds even without timely responses, because such transfers may be what prevents
-            # them.
-            return max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
+        is_long = link_s > SLACK_SHARE * self._slack_s
+        if is_long:
+            # It waits even if no response is on time, because such transfers may be the cause.
+            quiet_at_s = self._offloaded_at_s + QUIET_S
+            return max(open_at_s, min(quiet_at_s, self._trickle_at_s))
         return open_at_s

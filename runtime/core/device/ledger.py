@@ -1,5 +1,4 @@
-"""The ledger of a device: its accounts and the results of its audits, which outlast releases and
-restarts.
+"""The ledger of a device: its accounts and audit results, which outlast releases and restarts.
 
 An account belongs to a goal. It holds a debt, which grows with each miss, byte or joule, and is
 paid off at the rate that the goal allows. The debt sets the goal's price
@@ -81,14 +80,16 @@ class Ledger:
     def correct_traffic(self, total_bytes: int) -> None:
         """Replace the estimates by what the sockets have counted since the process began."""
         self.charge_traffic(total_bytes - self._charged_bytes)
-        # Each percent is saved at once, or a device that keeps losing power could spend without
-        # end.
+
+        # Each percent is saved at once. Otherwise a device that keeps losing power could spend
+        # without end.
         percents = [
             100 * each.spent.slots[0] // each.limit
             for each in (self.balance.traffic, self.balance.energy)
             if each.limit
         ]
-        self.has_news |= percents != self._percents
+        if percents != self._percents:
+            self.has_news = True
         self._percents = percents
 
 

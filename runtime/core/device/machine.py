@@ -61,9 +61,16 @@ from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 
 class DeviceMachine:
-    """A device with the limits and the power of a topology.
+    """The state machine of a device: `handle` takes one event and returns instructions.
 
-    `edges`: None if it has no upstream node.
+    Args:
+        node: The parts that a device shares with servers, such as its queue and its peers.
+        topology: The device's limits and power.
+        assigner: Chooses the model version and the policy of each request.
+        edges: Chooses among the edges; None if the device has no upstream node.
+        fallback: Decides for the first model of a device without releases.
+        read: Turns the outputs of an exit into a prediction.
+        ledger: The accounts of an earlier run; None starts new ones.
     """
 
     def __init__(
@@ -91,7 +98,9 @@ class DeviceMachine:
         self.intake = Intake(node, assigner, topology.max_in_flight, self.ledger)
         self.dispatcher = Dispatcher(node, failover, self.ledger)
         routes = Routes(node, topology, self.dispatcher, failover)
-        self.observer = Observer(node, topology, self.dispatcher, routes, radio, self.ledger)
+        self.observer = Observer(
+            node, topology, self.dispatcher, routes, radio=radio, ledger=self.ledger
+        )
         self.gates = CascadeGates(node)
         self.decider = Decider(
             node, self._limiter, self.gates, fallback, topology.decision_budget_s
@@ -151,15 +160,16 @@ class DeviceMachine:
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
             node.on_fault(event, exc)
 
-        out = node.out.copy()
-        node.out.clear()
+        return self._take_instructions(at_s)
+
+    def _take_instructions(self, at_s: float) -> list[Instruction]:
+        """Empty the node's list of instructions, and charge the control messages among them."""
+        out = self.node.out.copy()
+        self.node.out.clear()
         for instruction in out:
-            if (
-                isinstance(instruction, Send)
-                and instruction.target == "up"
-                and not isinstance(instruction.message, Work)
-            ):
-                self.outcomes.charge_other(instruction, at_s)
+            if isinstance(instruction, Send) and instruction.target == "up":
+                if not isinstance(instruction.message, Work):  # the pipeline has charged Work
+                    self.outcomes.charge_other(instruction, at_s)
             elif isinstance(instruction, KeepRelease) and self.edges is not None:
                 self.edges.wake(at_s)  # their last offers may be of the release before
         return out
@@ -167,30 +177,49 @@ class DeviceMachine:
     def _settle(self, at_s: float) -> None:
         """Resume flows and start work, until nothing more can happen now."""
         pipeline = self.node.pipeline
-        dispatcher = self.dispatcher
-        timers = dispatcher.timers
+        scheduler = pipeline.scheduler
         while True:
-            if pipeline.ended:
-                attempt = pipeline.ended.popleft()
-                assert isinstance(attempt.request, DeviceRequest)
-                self._resume(attempt.request, attempt, at_s)
-            elif self.own_requests:
-                self._resume(self.own_requests.popleft(), None, at_s)
-            # Before the next decision, which should see the backups.
-            elif timers and min(timers.values()) <= at_s:
-                due = min(timers, key=timers.__getitem__)
-                del timers[due]
-                self._resume(due, "timer", at_s)
-            elif dispatcher.queues and (request := dispatcher.advance(at_s)) is not None:
-                self._resume(request, "credit", at_s)
-            # From attempts that have just started.
-            elif pipeline.ended or (timers and min(timers.values()) <= at_s):
+            if self._resume_next(at_s):
                 continue
-            else:
-                if pipeline.scheduler.queued or at_s >= pipeline.scheduler.next_start_at_s:
-                    pipeline.start_next(at_s)
-                if not pipeline.ended:
-                    return
+            # An attempt that the dispatcher has just started may have failed, or be at risk.
+            if pipeline.ended or self._has_due_timer(at_s):
+                continue
+
+            if scheduler.queued or at_s >= scheduler.next_start_at_s:
+                pipeline.start_next(at_s)
+            if not pipeline.ended:
+                return
+
+    def _resume_next(self, at_s: float) -> bool:
+        """Resume one flow that has a signal, and return whether there was one."""
+        ended = self.node.pipeline.ended
+        if ended:
+            attempt = ended.popleft()
+            assert isinstance(attempt.request, DeviceRequest)
+            self._resume(attempt.request, attempt, at_s)
+            return True
+
+        if self.own_requests:
+            self._resume(self.own_requests.popleft(), None, at_s)
+            return True
+
+        # Timers come before credits, so that the next decision sees the backups that they start.
+        if self._has_due_timer(at_s):
+            timers = self.dispatcher.timers
+            due = min(timers, key=timers.__getitem__)
+            del timers[due]
+            self._resume(due, "timer", at_s)
+            return True
+
+        undecided = self.dispatcher.advance(at_s) if self.dispatcher.queues else None
+        if undecided is None:
+            return False
+        self._resume(undecided, "credit", at_s)
+        return True
+
+    def _has_due_timer(self, at_s: float) -> bool:
+        timers = self.dispatcher.timers
+        return bool(timers) and min(timers.values()) <= at_s
 
     def _resume(self, request: DeviceRequest, signal: Signal | None, at_s: float) -> None:
         """Run a request's flow until it waits or ends. The signal None starts it."""
@@ -204,42 +233,47 @@ class DeviceMachine:
             self._end(request, stop.value, at_s)
         except Exception as exc:  # noqa: BLE001  # a bug ends only this request
             self.node.pipeline.note_fault(request.submit, exc)
-            self._end(
-                request, Failed("internal", "the request caused an error in the device"), at_s
-            )
+            failure = Failed("internal", "the request caused an error in the device")
+            self._end(request, failure, at_s)
 
     def _end(self, request: DeviceRequest, end: Response | Failed | None, at_s: float) -> None:
         """End a request, cancel its attempts, and send its outcome.
 
-        `end`: None if its client has cancelled it.
+        If its client has cancelled it, `end` is None and no outcome is sent.
         """
         if isinstance(end, Failed):
-            end = restore_first_round(request, at_s) or end
+            kept = restore_first_round(request, at_s)  # a cascade may have kept a response
+            if kept is not None:
+                end = kept
+
         request.flow = request.first_round = None
         request.caller.questions.discard(request.request_id)
         self._used_at_s = at_s
         self.dispatcher.forget(request)
         self._limiter.count(request)
         self.node.pipeline.finish(request, request.computed, at_s)
-        if end is None or not request.sender:
+
+        is_own_request = not request.sender
+        if end is None or is_own_request:
             self.slo.count_cancellation(request, at_s)
             accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(request))
-            return
+        else:
+            self.dispatcher.note_end(request, end, at_s)
+            self._send_outcome(request, end, at_s)
 
-        self.dispatcher.note_end(request, end, at_s)
-        outcome = self.outcomes.record_end(
-            request, end, self._find_next_version(request.submit), at_s
-        )
+    def _send_outcome(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
+        """Send a request's outcome to its client, and show it to the policy and the hooks."""
+        next_version = self._find_next_version(request.submit)
+        outcome = self.outcomes.record_end(request, end, next_version, at_s)
         self.slo.count_end(request, outcome)
+
         outputs = end.outputs if request.submit.with_output else NO_PAYLOAD
         self.node.out.append(
             Send(target="down", peer=request.sender, message=outcome, payload=outputs)
         )
-        if (
-            request.policy is not None
-            and request.observation is not None
-            and not request.caller.decides
-        ):
+
+        was_decided_here = request.observation is not None and not request.caller.decides
+        if request.policy is not None and was_decided_here:
             request.policy.observe(request.request_id, outcome)
         self._report(request.caller, outcome, request)
 
@@ -257,57 +291,66 @@ class DeviceMachine:
     def _on_client_message(self, event: Received) -> None:
         node = self.node
         message = event.message
+        self._note_use(event)
+
+        match message:
+            case Submit():
+                self._on_submit(event, message)
+            case messages.Decided():
+                self._on_decided(event, message)
+            case messages.Cancel():
+                self._on_cancel(event, message)
+            case StartEpisode():
+                self._on_start_episode(event, message)
+            case messages.ManifestQuery():
+                node.out.append(self._answer_manifest_query(event.peer, message))
+            case messages.StatusQuery():
+                status = self.status(message.request_id, event.at_s)
+                node.out.append(Send(target="down", peer=event.peer, message=status))
+            case Work():
+                self._refuse_work(event.peer, message)
+            case _:
+                node.handle(event)
+
+    def _note_use(self, event: Received) -> None:
+        """A client's message keeps the device awake, and a request also keeps it busy."""
         self._used_at_s = event.at_s
-        if isinstance(message, Submit):
+        if isinstance(event.message, Submit):
             self._busy_until_s = heartbeat.extend_busy(
                 self._busy_until_s, self._idle_after_s, event.at_s
             )
         if self._rest_s:
             self._set_rest(event.at_s)
 
-        reply: messages.Message | None = None
-        match message:
-            case Submit():
-                self._on_submit(event, message)
-            case messages.Decided():
-                if message.request_id in node.clients.find(event.peer, 0).questions:
-                    self._resume(self.requests[message.request_id], message.decision, event.at_s)
-                else:
-                    node.counters[
-                        "late_decisions"
-                        if node.clients.find(event.peer, 0).decides
-                        else "unexpected"
-                    ] += 1
-            case messages.Cancel():
-                if (
-                    request := self.requests.get(
-                        make_local_id(node.clients.find(event.peer, 0).number, message.request_id)
-                    )
-                ) is not None:
-                    node.counters["cancelled"] += 1
-                    self._end(request, None, event.at_s)
-            case StartEpisode():
-                self._on_start_episode(event, message)
-            case messages.ManifestQuery():
-                node.out.append(self._answer_manifest_query(event.peer, message))
-            case messages.StatusQuery():
-                reply = self.status(message.request_id, event.at_s)
-            case Work():
-                node.counters["bad_input"] += 1
-                text = "a device node expects Submit, got Work"
-                reply = messages.Failure(
-                    request_id=message.request_id,
-                    client=message.client,
-                    status="bad_input",
-                    message=text,
-                )
-            case _:
-                node.handle(event)
+    def _on_decided(self, event: Received, decided: messages.Decided) -> None:
+        caller = self.node.clients.find(event.peer, 0)
+        if decided.request_id in caller.questions:
+            self._resume(self.requests[decided.request_id], decided.decision, event.at_s)
+        elif caller.decides:
+            self.node.counters["late_decisions"] += 1
+        else:
+            self.node.counters["unexpected"] += 1
 
-        if reply is not None:
-            node.out.append(Send(target="down", peer=event.peer, message=reply))
+    def _on_cancel(self, event: Received, cancel: messages.Cancel) -> None:
+        caller = self.node.clients.find(event.peer, 0)
+        request = self.requests.get(make_local_id(caller.number, cancel.request_id))
+        if request is not None:
+            self.node.counters["cancelled"] += 1
+            self._end(request, None, event.at_s)
+
+    def _refuse_work(self, peer: bytes, work: Work) -> None:
+        """Reply to a sender that has mistaken the device for a server."""
+        self.node.counters["bad_input"] += 1
+        failure = messages.Failure(
+            request_id=work.request_id,
+            client=work.client,
+            status="bad_input",
+            message="a device node expects Submit, got Work",
+        )
+        self.node.out.append(Send(target="down", peer=peer, message=failure))
 
     def _on_submit(self, event: Received, submit: Submit) -> None:
+        """Check a new request, and start its flow unless it is refused."""
         caller = self.node.clients.note_request(event.peer, 0, event.at_s)
         request_id = make_local_id(caller.number, submit.request_id)
         if request_id in self.requests:
@@ -323,14 +366,8 @@ class DeviceMachine:
         self.num_arrivals += 1
         request.gap_s = self.observer.count_arrival(event.at_s)
         refusal = self.intake.find_refusal()
-        while refusal is None and (limit := self.intake.find_limit(request)) is not None:
-            counter, text = limit
-            self.node.counters[counter] += 1
-            if (late := self.node.pipeline.find_late(request)) is not None:
-                self._end(self.requests[late.request_id], Failed("overload", text), event.at_s)
-            else:
-                refusal = Failed("overload", text)
-
+        if refusal is None:
+            refusal = self._evict_late_work(request, event.at_s)
         if refusal is not None:
             self._refuse(caller, submit, refusal)
             return
@@ -340,9 +377,21 @@ class DeviceMachine:
         self.slo.watch(request)
         self._resume(request, None, event.at_s)
 
-    def _make_room(self, peer: bytes, at_s: float) -> None:
-        """End a client's newest late request, or else its oldest that has waited for half of its
-        time.
+    def _evict_late_work(self, request: DeviceRequest, at_s: float) -> Failed | None:
+        """End late requests until a new one fits the limits. Return its refusal if it cannot."""
+        while (limit := self.intake.find_limit(request)) is not None:
+            counter, text = limit
+            self.node.counters[counter] += 1
+            late = self.node.pipeline.find_late(request)
+            if late is None:
+                return Failed("overload", text)
+            self._end(self.requests[late.request_id], Failed("overload", text), at_s)
+        return None
+
+    def _free_connection(self, peer: bytes, at_s: float) -> None:
+        """End one request of a frontend that has no connection left for a new one.
+
+        That is its newest late request, or else its oldest that has waited for half of its time.
         """
         late = (each for each in reversed(self.requests.values()) if each.is_late)
         unstarted = (each for each in self.requests.values() if not each.attempts)
@@ -361,14 +410,11 @@ class DeviceMachine:
         self._report(caller, outcome, None)
 
     def _find_next_version(self, submit: Submit) -> str:
-        """The version of the model to which the client should change.
-
-        The result is empty if it need not change.
-        """
-        if not self.node.models.other_versions and submit.version == self.node.models.versions.get(
-            submit.model
-        ):
+        """The version of the model to which the client should change; empty if it need not."""
+        models = self.node.models
+        if not models.other_versions and submit.version == models.versions.get(submit.model):
             return ""
+
         hosted = self.assigner.find_next_model(submit.model)
         if hosted is not None and submit.version not in ("", hosted.version):
             return hosted.version
@@ -396,9 +442,9 @@ class DeviceMachine:
         caller = self.node.clients.find(event.peer, start.client)
         caller.has_episode = True
         caller.decides = start.decides
-        for request in [
-            each for each in self.requests.values() if each.caller.number == caller.number
-        ]:
+
+        dropped = [each for each in self.requests.values() if each.caller.number == caller.number]
+        for request in dropped:
             self._end(request, Failed("peer_lost", "dropped: a new episode begins"), event.at_s)
 
         if self.node.start_episode(caller, start, event.at_s):
@@ -416,25 +462,11 @@ class DeviceMachine:
             case Received(source="up", message=messages.Offer()) | Announced():
                 self._choose_edge(event)
             case Received():
-                if self.ledger.has_prices and isinstance(event.message, messages.Result):
-                    self.ledger.charge_traffic(tcp_model.estimate_traffic(event.num_bytes))
-                node.handle(event)
-                # An edge will stop, or a former edge is still active and may have answered its last
-                # request.
-                has_news = isinstance(event.message, messages.Leaving) or len(
-                    node.peers.active
-                ) > 1 + len(node.peers.further)
-                if has_news and event.source == "up":
-                    self._choose_edge(event)
+                self._on_server_message(event)
             case Tick():
-                self.slo.count_overdue(event.at_s)
-                if event.traffic_bytes:
-                    self.ledger.correct_traffic(event.traffic_bytes)
-                self._set_rest(event.at_s)
-                node.handle(event)
-                self._choose_edge(event)
+                self._on_tick(event)
             case FrontendFull():
-                self._make_room(event.peer, event.at_s)
+                self._free_connection(event.peer, event.at_s)
             case Inspected():
                 if node.pipeline.record_inspection(event) is not None:
                     self._resume(self.requests[event.request_id], "inspected", event.at_s)
@@ -443,6 +475,26 @@ class DeviceMachine:
                 self._choose_edge(event)
             case _:
                 node.handle(event)
+
+    def _on_server_message(self, event: Received) -> None:
+        if self.ledger.has_prices and isinstance(event.message, messages.Result):
+            self.ledger.charge_traffic(tcp_model.estimate_traffic(event.num_bytes))
+        self.node.handle(event)
+
+        peers = self.node.peers
+        is_leaving = isinstance(event.message, messages.Leaving)
+        # A former edge stays active until it has answered its last request, which may be this one.
+        has_former_edge = len(peers.active) > 1 + len(peers.further)
+        if event.source == "up" and (is_leaving or has_former_edge):
+            self._choose_edge(event)
+
+    def _on_tick(self, tick: Tick) -> None:
+        self.slo.count_overdue(tick.at_s)
+        if tick.traffic_bytes:
+            self.ledger.correct_traffic(tick.traffic_bytes)
+        self._set_rest(tick.at_s)
+        self.node.handle(tick)
+        self._choose_edge(tick)
 
     def _choose_edge(self, event: Received | ConnectionChanged | Announced | Tick) -> None:
         """Change the edge if that is due.
@@ -460,7 +512,7 @@ class DeviceMachine:
 
         # The first choice of an edge replaces a connection without a name, and is no change.
         if after.name:
-            node.counters["edge_changes"] += bool(before.name)
+            node.counters["edge_changes"] += 1 if before.name else 0
 
         self.observer.trends = Trends()
         node.out += node.episodes.change_edge(before.name, event.at_s)
@@ -471,30 +523,32 @@ class DeviceMachine:
         if self._used_at_s is None or self.requests or has_job:
             self._used_at_s = at_s
 
-        peers = self.node.peers.active
-        # The budget sets the shortest rest. Few requests lengthen it, unless a training job runs.
-        rest_s = accounts.compute_pause_s(
-            self.ledger.balance, len(peers) * accounts.HEARTBEAT_BYTES
-        )
-        if at_s - self._used_at_s >= self._idle_after_s:
-            rest_s = math.inf
-        elif not has_job:
-            rest_s = max(
-                rest_s, heartbeat.choose_rest_s(self._busy_until_s, self._idle_after_s, at_s)
-            )
+        is_unused = at_s - self._used_at_s >= self._idle_after_s
+        rest_s = math.inf if is_unused else self._choose_rest_s(at_s, has_job=has_job)
         if rest_s <= self._period_s:
             rest_s = 0.0
         if rest_s == self._rest_s:
             return
 
-        # The device wakes up.
-        if rest_s < self._rest_s and self.edges is not None and (self.is_idle or not rest_s):
+        wakes_up = rest_s < self._rest_s and (self.is_idle or rest_s == 0)
+        if wakes_up and self.edges is not None:
             self.edges.wake(at_s)
 
         self._rest_s = rest_s
         self.node.notify(RestChanged(rest_s, at_s))
-        for peer in peers:
+        for peer in self.node.peers.active:
             peer.connection.set_rest(rest_s, at_s)
+
+    def _choose_rest_s(self, at_s: float, *, has_job: bool) -> float:
+        """The time between heartbeats of a device that is in use.
+
+        The traffic budget sets the shortest. Few requests lengthen it, unless a training job runs.
+        """
+        heartbeat_bytes = len(self.node.peers.active) * accounts.HEARTBEAT_BYTES
+        least_s = accounts.compute_pause_s(self.ledger.balance, heartbeat_bytes)
+        if has_job:
+            return least_s
+        return max(least_s, heartbeat.choose_rest_s(self._busy_until_s, self._idle_after_s, at_s))
 
     @property
     def is_idle(self) -> bool:
@@ -512,10 +566,7 @@ class DeviceMachine:
         )
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status, with the ended requests and the edges.
-
-        `request_id`: the id of the status query.
-        """
+        """The reply to the status query `request_id`, with the ended requests and the edges."""
         self.slo.count_overdue(at_s)
         report = self.node.status(request_id, at_s)
         own, *upstream = report.telemetry

@@ -45,6 +45,7 @@ class Observer:
         topology: Topology,
         dispatcher: Dispatcher,
         routes: Routes,
+        *,
         radio: Radio,
         ledger: Ledger,
     ) -> None:
@@ -74,9 +75,8 @@ class Observer:
         Returns the time since the previous one; infinite for the first.
         """
         gap_s = at_s - self._arrived_at_s
-        self._arrivals_per_s = (
-            self._arrivals_per_s * math.exp(-gap_s / ARRIVAL_SMOOTHING_S) + 1 / ARRIVAL_SMOOTHING_S
-        )
+        decay = math.exp(-gap_s / ARRIVAL_SMOOTHING_S)
+        self._arrivals_per_s = self._arrivals_per_s * decay + 1 / ARRIVAL_SMOOTHING_S
         self._arrived_at_s = at_s
         return gap_s
 
@@ -85,7 +85,6 @@ class Observer:
     ) -> tuple[bytes | None, Observation]:
         """The route that a request takes unless its decision names another, and its observation."""
         node = self._node
-        scheduler = node.scheduler
         address, route, routes = self.routes.choose(request, at_s)
         job = self.job.view(at_s) if self.job is not None else None
         uplink = route.uplink
@@ -94,53 +93,34 @@ class Observer:
         if job is not None and job.outstanding_bytes:
             uplink = replace(uplink, overdue_s=0.0)
 
-        num_own = len(scheduler.queued)
-        for running in scheduler.running.values():
-            num_own += len(running.attempts)
-
-        device = NodeView(
-            # The queue judges by the latest computations, and a policy by the reported speed. So
-            # the excess is shown as backlog.
-            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s)
-            + scheduler.expect_excess_s(request, at_s),
-            num_waiting=len(scheduler.queued),
-            num_own=num_own,
-            age_s=0.0,
-            time_factor=node.spec.time_factor,
-            cores=self._own_cores,
-            batch_gain=scheduler.capacities.find(request.hosted).batch_gain,
+        device = self._view_device(request, at_s)
+        trends = advance_trends(
+            self.trends,
+            self._find_gap_s(request),
+            uplink.rate_bytes_per_s,
+            route.edge.backlog_s,
+            route.neighbours_load,
         )
+        num_others = len(node.pipeline.requests)
+        if request.request_id in node.pipeline.requests:
+            num_others -= 1
 
-        # The first request has no gap, so its deadline stands in.
-        gap_s = (
-            request.gap_s
-            if self.trends.num_requests and request.gap_s < math.inf
-            else request.submit.deadline_s
-        )
         manifest = request.hosted.manifest
+        has_tensor = (manifest.images or request.payload.codec == PACKED) and not request.is_file
         return address, Observation(
             request_id=request.request_id,
             model=manifest.model,
             at_s=max(0.0, at_s - request.caller.epoch_s),
             deadline_s=max(0.0, request.due_at_s - at_s),
-            num_in_flight=len(node.pipeline.requests)
-            - (request.request_id in node.pipeline.requests),
+            num_in_flight=num_others,
             arrival_rate_per_s=self._arrivals_per_s,
             nodes=(device, route.edge, route.cloud),
             links=(uplink, route.wan),
             neighbours_load=route.neighbours_load,
             radio_idle_s=self._radio.measure_idle_s(at_s),
-            trends=advance_trends(
-                self.trends,
-                gap_s,
-                uplink.rate_bytes_per_s,
-                route.edge.backlog_s,
-                route.neighbours_load,
-            ),
+            trends=trends,
             file_bytes=request.input_bytes if request.is_file else 0,
-            tensor_bytes=request.input_bytes
-            if (manifest.images or request.payload.codec == PACKED) and not request.is_file
-            else 0,
+            tensor_bytes=request.input_bytes if has_tensor else 0,
             response_bytes=node.pipeline.estimator.sizes.estimate_response_bytes(request),
             max_similarity=request.max_similarity,
             job=job,
@@ -153,14 +133,44 @@ class Observer:
             input_scale=request.scale,
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
-            pressure=self._find_pressure(request, address)
-            if node.limits.allowance.has_degradation
-            else 0.0,
+            pressure=self._find_pressure(request, address),
         )
 
-    def _find_pressure(self, request: DeviceRequest, route: bytes | None) -> float:
-        peer = self._node.peers.find(route)
-        servers = peer.connection.servers.values() if peer is not None else ()
-        return max(
-            [each.get_capacity(request.hosted.version).pressure for each in servers], default=0.0
+    def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:
+        """The device's own queue, as a request finds it."""
+        scheduler = self._node.scheduler
+        num_own = len(scheduler.queued)
+        for running in scheduler.running.values():
+            num_own += len(running.attempts)
+
+        wait_s = self._dispatcher.estimate_device_wait_s(request, at_s)
+        # The queue judges by the latest computations, and a policy by the reported speed. So the
+        # excess is shown as backlog.
+        excess_s = scheduler.expect_excess_s(request, at_s)
+        return NodeView(
+            backlog_s=wait_s + excess_s,
+            num_waiting=len(scheduler.queued),
+            num_own=num_own,
+            age_s=0.0,
+            time_factor=self._node.spec.time_factor,
+            cores=self._own_cores,
+            batch_gain=scheduler.capacities.find(request.hosted).batch_gain,
         )
+
+    def _find_gap_s(self, request: DeviceRequest) -> float:
+        """The time since the previous request. For the first one, its deadline stands in."""
+        if self.trends.num_requests and request.gap_s < math.inf:
+            return request.gap_s
+        return request.submit.deadline_s
+
+    def _find_pressure(self, request: DeviceRequest, route: bytes | None) -> float:
+        """The highest pressure that a route's servers report; 0 without graceful degradation."""
+        if not self._node.limits.allowance.has_degradation:
+            return 0.0
+        peer = self._node.peers.find(route)
+        if peer is None:
+            return 0.0
+
+        version = request.hosted.version
+        servers = peer.connection.servers.values()
+        return max([server.get_capacity(version).pressure for server in servers], default=0.0)

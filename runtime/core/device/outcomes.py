@@ -1,5 +1,4 @@
-"""The outcomes of a device's requests: the response, the parts of the latency, the energy, and
-their totals.
+"""The outcomes of a device's requests: prediction, parts of the latency, energy, and totals.
 
 A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the
 reply left.
@@ -10,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable
+from itertools import compress
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -25,15 +25,15 @@ from drlctl.runtime.core.node_spec import Plan
 from drlctl.runtime.core.request import Attempt, Failed, Response
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
-from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.boxes import are_objects
-from drlctl.runtime.inference.predictions import find_best_class, has_declared_types, is_prediction
+from drlctl.runtime.inference.predictions import find_best_class, is_prediction
 from drlctl.runtime.messages import (
     ANSWERED,
     LATENCY_BOUNDS_S,
     TIERS,
     Breakdown,
     DecidedBy,
+    Decision,
     DecisionCount,
     LatencyCounts,
     NodeTelemetry,
@@ -46,7 +46,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.common import OmittedOutputs
 from drlctl.runtime.transport import tcp_model
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, try_unpack
 
 NO_SPAN = Span()
 NO_SERVER = NodeTelemetry(tier="edge")
@@ -58,7 +58,8 @@ MAX_KINDS = 300
 """Largest number of kinds of requests that are counted separately.
 
 Clients may choose decisions, so without a limit they could fill memory, messages and the monitoring
-system. Further kinds count as requests of the variant `other`, without a place.
+system. Further kinds count as requests of the variant `other`, without a place, so a much lower
+limit would hide ordinary decisions.
 """
 
 
@@ -69,13 +70,12 @@ def read_prediction(
 
     The result is None if the model cannot have computed this output.
     """
-    try:
-        tensors = unpack(logits).tensors
-    except MalformedMessage:
-        return None
+    tensors = try_unpack(logits)
     if not is_prediction(manifest, variant, exit, tensors, omitted):
         return None
-    prediction, confidence = find_best_class(manifest, tensors) or (None, None)
+
+    best_class = find_best_class(manifest, tensors)
+    prediction, confidence = (None, None) if best_class is None else best_class
     return ExitPrediction(prediction=prediction, confidence=confidence, exit=exit)
 
 
@@ -86,26 +86,9 @@ def read_objects(
 
     The result is None if the exit or the objects are invalid.
     """
-    try:
-        is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
-    except MalformedMessage:
-        return None
-    if is_valid:
+    if 0 <= exit < len(manifest.exit_ends) and are_objects(try_unpack(objects)):
         return ExitPrediction(prediction=None, confidence=None, exit=exit)
     return None
-
-
-def is_well_formed(
-    manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()
-) -> bool:
-    """Whether an exit's output has the right types and shapes.
-
-    If `read_prediction` refuses such an output, it is not finite.
-    """
-    try:
-        return has_declared_types(manifest, variant, exit, unpack(logits).tensors, omitted)
-    except MalformedMessage:
-        return False
 
 
 def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> str:
@@ -115,9 +98,8 @@ def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> st
     """
     used = {}
     if plan is not None and (plan.losses or response.exit != plan.decision.exit):
-        used = find_techniques(
-            manifest, replace(plan.decision, exit=response.exit, early_exit=False)
-        )
+        taken = replace(plan.decision, exit=response.exit, early_exit=False)
+        used = find_techniques(manifest, taken)
     if response.reused not in ("no", "cache-exact"):
         used[response.reused] = response.reused
     return name_choice(used) if used else ""
@@ -147,11 +129,10 @@ class Outcomes:
 
     def charge_sending(self, attempt: Attempt, send: Send) -> None:
         """Charge the traffic and the radio energy of an attempt's Work."""
-        attempt.sending_joules = self._radio.transmit(
-            Transmission(
-                at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s
-            )
+        transmission = Transmission(
+            at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s
         )
+        attempt.sending_joules = self._radio.transmit(transmission)
         if self._ledger.has_prices:
             self._ledger.charge_traffic(tcp_model.estimate_traffic(send.num_bytes))
 
@@ -159,11 +140,11 @@ class Outcomes:
         """Charge another message to a server. A heartbeat wakes the radio, or keeps it awake."""
         is_ping = isinstance(send.message, Ping)
         if self._ledger.has_prices:
-            self._ledger.charge_traffic(
-                tcp_model.estimate_traffic(send.num_bytes)
-                if send.num_bytes
-                else is_ping * accounts.HEARTBEAT_BYTES
-            )
+            if send.num_bytes:
+                self._ledger.charge_traffic(tcp_model.estimate_traffic(send.num_bytes))
+            elif is_ping:
+                self._ledger.charge_traffic(accounts.HEARTBEAT_BYTES)
+
         if is_ping and self._radio.has_memory:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
             self.heartbeat_joules += joules
@@ -172,40 +153,41 @@ class Outcomes:
     def measure_joules(self, request: DeviceRequest) -> float:
         """The energy of an ended request's inspection and attempts.
 
-        Call it once. The rows of a batch share its duration.
+        Call it only once, because it tells the radio about the responses that were received.
         """
         joules = 0.0
-        if (inspected := request.inspected) is not None:
+        inspected = request.inspected
+        if inspected is not None:
             joules += self._computing_watts * (inspected.finished_at_s - inspected.started_at_s)
 
         for attempt in request.attempts:
-            joules += attempt.sending_joules + self._computing_watts * (
-                attempt.computed_at_s - attempt.started_at_s
-            ) / max(1, attempt.batch)
-            # Without states, receiving is free.
+            # The requests of a batch share its energy.
+            batch_joules = self._computing_watts * (attempt.computed_at_s - attempt.started_at_s)
+            joules += attempt.sending_joules + batch_joules / max(1, attempt.batch)
+
+            # For a radio without power states, receiving is free.
             if attempt.returned_bytes and self._radio.power.states:
-                joules += self._radio.transmit(
-                    Transmission(
-                        at_s=attempt.answered_at_s,
-                        num_bytes=attempt.returned_bytes,
-                        direction="down",
-                    )
+                reception = Transmission(
+                    at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"
                 )
+                joules += self._radio.transmit(reception)
         return joules
 
     def record_refusal(self, submit: Submit, failed: Failed, next_version: str) -> Outcome:
-        """Count a refused request and build its outcome.
+        """Count a refused request, and build its outcome.
 
-        A request for an outdated version is no failure, because its client repeats it.
-
-        `next_version`: the model's version for the client's next request; empty if it stays the
-        same.
+        Args:
+            submit: The client's message.
+            failed: Why it is refused.
+            next_version: The model's version for the client's next request; empty if it stays the
+                same.
         """
-        self._node.counters[
-            "outdated"
-            if next_version and failed.status == "bad_input"
-            else f"failed_{failed.status}"
-        ] += 1
+        if next_version and failed.status == "bad_input":
+            # This is no failure, because the client repeats the request with the new version.
+            self._node.counters["outdated"] += 1
+        else:
+            self._node.counters[f"failed_{failed.status}"] += 1
+
         return Outcome(
             request_id=submit.request_id,
             status=failed.status,
@@ -223,79 +205,110 @@ class Outcomes:
         self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float
     ) -> Outcome:
         """Count an accepted request that has ended, and build its outcome."""
-        node = self._node
         submit = request.submit
         latency_s = submit.waited_s + at_s - request.arrived_at_s
-        status: Status
-        if isinstance(end, Failed):
-            status = end.status
-        else:
-            status = "late" if submit.grace_s and latency_s > submit.deadline_s else "ok"
-
+        status = _find_status(submit, end, latency_s)
         response = end if isinstance(end, Response) else NO_RESPONSE
-        result = request.prediction
-        first = request.first
-        last = request.computed or (
-            request.attempts[-1]
-            if request.attempts and not request.is_late and response is NO_RESPONSE
-            else first
-        )
-        if first is not None and last is not first:
-            request.decided_by = "fallback"
-            request.reason = _explain_failover(first)
-            node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
+        last = _find_last_attempt(request, end)
+        replaced_decision = self._record_failover(request, last)
 
         joules = self.measure_joules(request)
-        node.counters["results" if status == "ok" else f"failed_{status}"] += 1
+        self._node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
-            accounts.charge_energy(
-                self._ledger.balance, joules, result is not None and response.reused == "no"
-            )
+            is_computed = request.prediction is not None and response.reused == "no"
+            accounts.charge_energy(self._ledger.balance, joules, is_computed=is_computed)
 
-        self.totals.add(
-            last.plan if last is not None else None, request.decided_by, status, latency_s
-        )
-        edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
-        peer = node.peers.find(last.route if last is not None else None)
-        servers = peer.connection.servers if peer is not None else {}
+        plan = None if last is None else last.plan
+        self.totals.add(plan, request.decided_by, status, latency_s)
+
+        exit = predicted_class = confidence = None
+        if request.prediction is not None:
+            exit = request.prediction.exit
+            predicted_class = request.prediction.prediction
+            confidence = request.prediction.confidence
+
+        edge, cloud = _get_spans(last)
         sent_bytes = sum(map(attrgetter("sent_bytes"), request.attempts))
+        returned_bytes = sum(map(attrgetter("returned_bytes"), request.attempts))
         return Outcome(
             request_id=submit.request_id,
             status=status,
             message=end.message if isinstance(end, Failed) else "",
-            decision=last.plan.decision if last is not None else None,
-            first_decision=first.plan.decision if first is not None and first is not last else None,
+            decision=None if plan is None else plan.decision,
+            first_decision=replaced_decision,
             decided_by=request.decided_by,
             latency_s=latency_s,
             deadline_s=submit.deadline_s,
             breakdown=_break_down_latency(request, last, edge, cloud, at_s),
-            exit=result.exit if result is not None else None,
-            prediction=result.prediction if result is not None else None,
-            confidence=result.confidence if result is not None else None,
-            correct=_is_right(request, result) if submit.label else None,
+            exit=exit,
+            prediction=predicted_class,
+            confidence=confidence,
+            correct=_is_correct(request, predicted_class),
             energy_joules=joules + request.heartbeat_joules,
             link_bytes=(sent_bytes, edge.sent_bytes),
-            down_bytes=(
-                sum(map(attrgetter("returned_bytes"), request.attempts)),
-                edge.returned_bytes,
-            ),
+            down_bytes=(returned_bytes, edge.returned_bytes),
             # envs/live/system.py replaces it by the profile's measurement.
             leakage=1.0 if sent_bytes else 0.0,
-            memory_bytes=(
-                node.memory_bytes,
-                servers.get("edge", NO_SERVER).memory_bytes,
-                servers.get("cloud", NO_SERVER).memory_bytes,
-            ),
+            memory_bytes=self._get_memory_bytes(last),
             losses=request.losses,
             reused=response.reused,
             reused_at=response.reused_at,
             tenant=request.tenant,
-            batch=(last.batch if last is not None else 0, edge.batch, cloud.batch),
-            route=last.sent_to if last is not None else "",
+            batch=(0 if last is None else last.batch, edge.batch, cloud.batch),
+            route="" if last is None else last.sent_to,
             next_version=next_version,
-            next_deadline_s=node.limits.deadline_s,
-            next_timeout_s=node.limits.timeout_s,
+            next_deadline_s=self._node.limits.deadline_s,
+            next_timeout_s=self._node.limits.timeout_s,
         )
+
+    def _record_failover(self, request: DeviceRequest, last: Attempt | None) -> Decision | None:
+        """If another attempt has replaced the decided one, note why and return the old decision."""
+        first = request.first
+        if first is None or first is last:
+            return None
+
+        request.decided_by = "fallback"
+        request.reason = _explain_failover(first)
+        self._node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
+        return first.plan.decision
+
+    def _get_memory_bytes(self, last: Attempt | None) -> tuple[int, int, int]:
+        """The memory that the device, and the servers on an attempt's route, have last reported."""
+        peer = self._node.peers.find(None if last is None else last.route)
+        servers = {} if peer is None else peer.connection.servers
+        return (
+            self._node.memory_bytes,
+            servers.get("edge", NO_SERVER).memory_bytes,
+            servers.get("cloud", NO_SERVER).memory_bytes,
+        )
+
+
+def _find_status(submit: Submit, end: Response | Failed, latency_s: float) -> Status:
+    if isinstance(end, Failed):
+        return end.status
+    has_missed_slo = submit.grace_s > 0 and latency_s > submit.deadline_s
+    return "late" if has_missed_slo else "ok"
+
+
+def _find_last_attempt(request: DeviceRequest, end: Response | Failed) -> Attempt | None:
+    """The attempt that the outcome describes; None if the request is undecided.
+
+    That is the one that computed the response, or the newest one of a failed request. For a reused
+    response, and for late work that has failed, it is the decided one.
+    """
+    if request.computed is not None:
+        return request.computed
+    if isinstance(end, Failed) and request.attempts and not request.is_late:
+        return request.attempts[-1]
+    return request.first
+
+
+def _get_spans(attempt: Attempt | None) -> tuple[Span, Span]:
+    """The spans of edge and cloud. A server that has reported none gets an empty one."""
+    spans = () if attempt is None else attempt.upstream_spans
+    edge = spans[0] if len(spans) > 0 else NO_SPAN
+    cloud = spans[1] if len(spans) > 1 else NO_SPAN
+    return edge, cloud
 
 
 def _explain_failover(first: Attempt) -> Reason:
@@ -304,19 +317,16 @@ def _explain_failover(first: Attempt) -> Reason:
     return "peer_lost" if first.end.status == "peer_lost" else "refused"
 
 
-def _is_right(request: DeviceRequest, response: ExitPrediction | None) -> bool | None:
-    """Whether the response is the class of the request's label.
-
-    The result is None for a response that is no class.
-    """
-    if response is None or response.prediction is None:
+def _is_correct(request: DeviceRequest, predicted_class: int | None) -> bool | None:
+    """Whether the predicted class is the request's label; None if either is missing."""
+    label = request.submit.label
+    if not label or predicted_class is None:
         return None
-    classes = request.hosted.manifest.classes
-    return request.submit.label == (
-        classes[response.prediction]
-        if response.prediction < len(classes)
-        else str(response.prediction)
-    )
+
+    names = request.hosted.manifest.classes
+    if predicted_class < len(names):
+        return label == names[predicted_class]
+    return label == str(predicted_class)
 
 
 def _break_down_latency(
@@ -331,15 +341,19 @@ def _break_down_latency(
     """
     reuse_s = request.reuse_s
     decided_at_s = min(request.arrived_at_s + reuse_s + request.deciding_s, at_s)
+
     # The end of each part. The clock stands still during an event, so the policy's time may reach
     # into the parts after it.
     began_at_s = computed_at_s = sent_at_s = answered_at_s = at_s
     codec_s = 0.0
     if last is not None:
-        began_at_s = max(decided_at_s, last.started_at_s or last.sent_at_s or at_s)
+        began_at_s = max(decided_at_s, _find_begin_s(last, at_s))
         computed_at_s = max(began_at_s, last.computed_at_s)
         sent_at_s = max(computed_at_s, last.sent_at_s)
-        answered_at_s = max(sent_at_s, last.sent_at_s and (last.answered_at_s or at_s))
+        answered_at_s = sent_at_s
+        if last.sent_at_s:
+            waited_until_s = last.answered_at_s if last.answered_at_s else at_s
+            answered_at_s = max(sent_at_s, waited_until_s)
         codec_s = min(last.codec_s, computed_at_s - began_at_s)
 
     return Breakdown(
@@ -348,15 +362,24 @@ def _break_down_latency(
         queue_s=(began_at_s - decided_at_s, edge.queue_s, cloud.queue_s),
         compute_s=(computed_at_s - began_at_s - codec_s, edge.compute_s, cloud.compute_s),
         codec_s=(codec_s, edge.codec_s, cloud.codec_s),
-        serialise_s=(sent_at_s - computed_at_s, _compute_rest_s(edge), _compute_rest_s(cloud)),
+        serialise_s=(sent_at_s - computed_at_s, _compute_other_s(edge), _compute_other_s(cloud)),
         transfer_s=(answered_at_s - sent_at_s - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
         postprocess_s=at_s - answered_at_s,
         reuse_s=(reuse_s, edge.reuse_s, cloud.reuse_s),
     )
 
 
-def _compute_rest_s(span: Span) -> float:
-    """The time that a node spent on handling messages: its dwell time minus all other known parts."""
+def _find_begin_s(attempt: Attempt, at_s: float) -> float:
+    """When the device began to compute or send an attempt; `at_s` if it never did."""
+    if attempt.started_at_s:
+        return attempt.started_at_s
+    if attempt.sent_at_s:
+        return attempt.sent_at_s
+    return at_s
+
+
+def _compute_other_s(span: Span) -> float:
+    """The time that a node spent on handling messages: its dwell minus all known parts."""
     known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s
     return span.dwell_s - known_s
 
@@ -391,28 +414,22 @@ class EndedRequests:
             self._total_s += latency_s
 
     def decisions(self) -> tuple[DecisionCount, ...]:
-        """Numbers of ended requests by model, variant, exit, computing tiers, decider and status."""
-        return tuple(
-            DecisionCount(
-                model=model,
-                variant=variant,
-                exit=exit,
-                place="+".join(
-                    tier for tier, computes in zip(TIERS, computes_on, strict=True) if computes
-                ),
-                decided_by=decided_by,
-                status=status,
-                num_requests=number,
+        """Count the requests by model, variant, exit, computing tiers, decider and status."""
+        counts = []
+        for kind, number in self._kinds.items():
+            model, variant, exit, has_stages, decided_by, status = kind
+            counts.append(
+                DecisionCount(
+                    model=model,
+                    variant=variant,
+                    exit=exit,
+                    place="+".join(compress(TIERS, has_stages)),
+                    decided_by=decided_by,
+                    status=status,
+                    num_requests=number,
+                )
             )
-            for (
-                model,
-                variant,
-                exit,
-                computes_on,
-                decided_by,
-                status,
-            ), number in self._kinds.items()
-        )
+        return tuple(counts)
 
     def count_latencies(self) -> LatencyCounts:
         """The histogram and the sum of the latencies of successful requests."""

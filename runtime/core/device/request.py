@@ -18,11 +18,13 @@ from drlctl.runtime.inference.calibration import FirstStep
 from drlctl.runtime.messages import DecidedBy, Decision, Observation, Reason, Submit
 
 Signal = Attempt | Decision | Literal["inspected", "credit", "timer"]
-"""What resumes a request's flow (request_flow.py): an attempt that has ended, a client's decision,
-or one of the named events.
+"""What resumes a request's flow (request_flow.py).
+
+It is an attempt that has ended, a client's decision, or one of the named events.
 """
 T = TypeVar("T")
 Flow = Generator[None, Signal, T]
+"""A part of a request's flow. It waits for a `Signal` at each `yield`, and returns a `T`."""
 
 
 class DeviceRequest(Request, kw_only=True):
@@ -34,17 +36,13 @@ class DeviceRequest(Request, kw_only=True):
     policy: DevicePolicy | None = None
     """The policy of the request's release; None if the release has none for its model."""
     turn: int | None = None
-    """During a canary, the candidate and the release in use take turns.
-
-    This is the number of the request's turn.
-    """
+    """The number of its turn in a canary, where the candidate and the release in use alternate."""
     gap_s: float = 0.0
     """Time since the arrival of the previous request."""
     lag_s: float | None = None
     """The time for which it has waited for the event loop; None if that was not measured."""
     max_similarity: float = 1.0
-    """Privacy limit: the largest SSIM with which the image may be rebuilt from the data that is
-    sent.
+    """The privacy limit: the largest SSIM with which the sent data may reveal the image.
 
     It is the strictest of the limits of the device, the tenant and the request, and 0 while the
     traffic budget is used up.
@@ -76,8 +74,9 @@ class DeviceRequest(Request, kw_only=True):
     losses: str = ""
     """The lossy techniques that produced the response; empty if it is exact."""
     first_round: DeviceRequest | None = None
-    """While a cascade escalates: a copy of the request with its first response, if the client may
-    get that.
+    """A copy of the request with the first response of its cascade, while that escalates.
+
+    It is None unless the client may get that response.
     """
     cascade: Decision | None = None
     """Its decision, if the first step of a cascade has answered with a risk that is low enough."""
@@ -92,13 +91,12 @@ class DeviceRequest(Request, kw_only=True):
 
 
 class FirstPrediction(msgspec.Struct, frozen=True):
-    """The class that the first step of a cascade predicts, and the gap between its two largest
-    logits.
-    """
+    """The class that the first step of a cascade predicts."""
 
     step: FirstStep
     prediction: int
     margin: float
+    """The gap between the two largest logits."""
 
 
 class ExitPrediction(msgspec.Struct, frozen=True, kw_only=True):

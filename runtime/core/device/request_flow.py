@@ -1,8 +1,17 @@
-"""The life of a request on the device, written as one sequence.
+"""The life of a request on the device, written as one sequence. Start with `RequestFlow.serve`.
 
-`serve` is a generator. Each `yield` waits for a Signal, with which the device's state machine
-resumes it, so it does no I/O either. If the request times out or its client cancels it, the state
-machine drops the generator and cancels the attempts.
+    inspect the input --> admit --> wait for a credit --> decide --> run --> response
+                                            ^                         |
+                                            +------- late work -------+
+
+A *credit* is room for one more request on a machine. A *decision* chooses the model variant, the
+exit and the partition points. An *attempt* carries out a decision on one route, and a request may
+need several. A request that can no longer meet its SLO starts again as *late work*, which gives way
+to all other work.
+
+The flow is a generator, so it does no I/O. Each `yield` waits until the device's state machine
+(machine.py) resumes it with a `Signal`. If the request times out or its client cancels it, the
+state machine drops the generator and cancels the attempts.
 """
 
 from __future__ import annotations
@@ -23,12 +32,11 @@ from drlctl.runtime.core.device.cascade import (
 from drlctl.runtime.core.device.decider import Decider
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.dispatcher import Dispatcher
-from drlctl.runtime.core.device.failover import Failover
+from drlctl.runtime.core.device.failover import ON_DEVICE, Failover
 from drlctl.runtime.core.device.intake import Intake
 from drlctl.runtime.core.device.observer import Observer
 from drlctl.runtime.core.device.outcomes import (
     ReadPrediction,
-    is_well_formed,
     name_losses,
     read_objects,
     read_prediction,
@@ -40,290 +48,409 @@ from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
 from drlctl.runtime.core.peers.connection import LARGE_PROBE
 from drlctl.runtime.core.request import Attempt, Failed, Response
+from drlctl.runtime.inference.predictions import has_declared_types
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.transport.codecs import PACKED
+from drlctl.runtime.transport.codecs.payload import try_unpack
 
-NO_ROOM = Failed("overload", "no machine had capacity for the request before its deadline")
+NO_CAPACITY = Failed("overload", "no machine had capacity for the request before its deadline")
 TOO_BUSY = Failed("overload", "the device gets more requests than its CPU can handle")
-MAY_BE_LATE = ("deadline", "overload", "peer_lost")
+RETRYABLE_STATUSES = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
-PROBE_WAIT_S, LONG_TRANSFER_S = 0.1, 0.3
-"""How long a request waits for a large probe, and the expected transfer time from which that pays.
+
+LONG_TRANSFER_S = 0.3
+"""The expected transfer time above which a request first probes the bandwidth.
+
+For a much shorter transfer, the probe could not save as much time as the request waits for it.
+"""
+PROBE_WAIT_S = 0.1
+"""The longest wait for that probe. A request also waits at most a tenth of its deadline.
+
+It is well below `LONG_TRANSFER_S`, so that the wait can pay off. With a much shorter one, the
+policy would decide before the measurement is back.
 """
 
 
 @dataclass(slots=True)
 class RequestFlow:
-    """Serves the requests of a device with these parts."""
+    """Serves the requests of one device."""
 
     node: NodeMachine
     intake: Intake
+    """Knows the privacy limit of each request."""
     dispatcher: Dispatcher
+    """Lets requests wait for credits, starts their attempts, and keeps their timers."""
     observer: Observer
+    """Builds the observation on which the policy decides."""
     decider: Decider
+    """Asks the policy, and replaces a missing or invalid decision with the fallback's."""
     failover: Failover
+    """Proposes further attempts when one has failed or is at risk."""
     limiter: LossLimiter
+    """Enforces the owner's cap on degraded responses."""
     gates: CascadeGates
+    """Judges whether the cheap step of a cascade is confident enough."""
     read: ReadPrediction
+    """Turns the outputs of an exit into a prediction."""
     now_s: float = 0.0
-    """The time of the present event, which the state machine sets."""
+    """The time of the current event, set by the state machine."""
 
     def serve(self, request: DeviceRequest) -> Flow[Response | Failed]:
         """Take a request from its arrival to its response."""
-        pipeline = self.node.pipeline
-        if pipeline.accept(request):
-            yield
-        if request.inspected is not None and request.inspected.error:
-            return Failed("bad_input", request.inspected.error)
-        if (
-            pipeline.hooks.answering
-            and (reused := pipeline.recall(request, None, self.now_s)) is not None
-        ):
-            return self._read(request, None, reused)
+        failure = yield from self._inspect_input(request)
+        if failure is not None:
+            return failure
+
+        reused = self._try_reuse(request, plan=None)
+        if reused is not None:
+            return reused
+
         if not self.dispatcher.admit(request, self.now_s):
             self.node.counters["refused_wait"] += 1
-            if request.due_at_s == request.expires_at_s:
+            if _has_hard_deadline(request):
                 return TOO_BUSY
             self._demote_to_late_work(request)
-        if request.payload.codec == PACKED and not self.node.limits.goals.traffic_bytes:
-            yield from self._measure_link(request)
+
+        if request.payload.codec == PACKED:  # the tensors of an `InferenceSession`
+            yield from self._probe_bandwidth(request)
 
         while True:
             decided = yield from self._decide(request)
-            cascade = decided.plan if decided.plan.decision.first is not None else None
-            if cascade is not None:
-                decided.plan = request.hosted.plan(replace(cascade.decision, first=None))
+            cascade = _split_off_cascade(decided)
+            attempt = self.failover.fit_to_device(request, decided, self.now_s)
+            if isinstance(attempt, Failed):
+                return attempt
 
-            first = self.failover.fit_to_device(request, decided, self.now_s)
-            if isinstance(first, Failed):
-                return first
-
-            request.first = first
-            self.limiter.reserve(request, first.plan)
-            if (
-                pipeline.hooks.answering
-                and (reused := pipeline.recall(request, first.plan.decision, self.now_s))
-                is not None
-            ):
-                end = self._read(request, first.plan, reused)
-            elif cascade is not None and not (request.wants_exact or first.plan.losses):
-                end = yield from self._run_cascade(request, cascade, first)
-            else:
-                end = yield from self._attempt(request, first)
-            if (
-                isinstance(end, Response)
-                or end.status not in MAY_BE_LATE
-                or request.due_at_s == request.expires_at_s
-            ):
-                return end
+            result = yield from self._run(request, attempt, cascade)
+            if not _may_finish_late(request, result):
+                return result
 
             self._demote_to_late_work(request)
             self.dispatcher.forget(request)
-            request.first = None
+            request.first = None  # it is undecided again
 
     def _demote_to_late_work(self, request: DeviceRequest) -> None:
-        """An SLO is not a timeout.
-
-        The request goes on, behind all work that can still be on time.
-        """
+        """Let a request go on until its timeout, behind all work that can still be on time."""
         self.dispatcher.note_miss(self.now_s)
         request.is_late = True
         request.due_at_s = request.expires_at_s
 
-    def _measure_link(self, request: DeviceRequest) -> Flow[None]:
-        """Probe the link for a session's large tensors.
+    # ------------------------------------------------------------ before the decision
 
-        The policy would avoid an underestimated link, and so never learn its rate.
+    def _inspect_input(self, request: DeviceRequest) -> Flow[Failed | None]:
+        """Accept a request, and wait for its fingerprint or thumbnail if a hook needs one."""
+        needs_inspection = self.node.pipeline.accept(request)
+        if needs_inspection:
+            yield  # until the input has been inspected
+
+        if request.inspected is not None and request.inspected.error:
+            return Failed("bad_input", request.inspected.error)
+        return None
+
+    def _try_reuse(self, request: DeviceRequest, plan: Plan | None) -> Response | Failed | None:
+        """Return an earlier response from the cache or the frame filter, if they have one.
+
+        They are asked twice: before the decision, when `plan` is None, and again after it.
         """
-        num_bytes = (
-            request.input_bytes
-            + self.node.pipeline.estimator.sizes.estimate_response_bytes(request)
-        )
-        up = self.node.peers.up
-        if up is not None and up.take_large_probe(num_bytes / LONG_TRANSFER_S, self.now_s):
-            self.node.out.append(up.probe(self.now_s, LARGE_PROBE))
-            self.dispatcher.timers[request] = self.now_s + min(
-                PROBE_WAIT_S, request.deadline_s / 10
-            )
-            yield
+        decision = None if plan is None else plan.decision
+        response = self.node.pipeline.recall(request, decision, self.now_s)
+        if response is None:
+            return None
+        return self._read_outputs(request, plan, response)
+
+    def _probe_bandwidth(self, request: DeviceRequest) -> Flow[None]:
+        """Measure the uplink before a large transfer, if it may be faster than its estimate.
+
+        The policy avoids a link that seems slow, so requests alone would never correct the
+        estimate.
+        """
+        uplink = self.node.peers.up
+        has_traffic_budget = bool(self.node.limits.goals.traffic_bytes)
+        if uplink is None or has_traffic_budget:
+            return
+
+        response_bytes = self.node.pipeline.estimator.sizes.estimate_response_bytes(request)
+        wanted_bytes_per_s = (request.input_bytes + response_bytes) / LONG_TRANSFER_S
+        if uplink.take_large_probe(wanted_bytes_per_s, self.now_s):
+            self.node.out.append(uplink.probe(self.now_s, LARGE_PROBE))
+            wait_s = min(PROBE_WAIT_S, request.deadline_s / 10)
+            self.dispatcher.timers[request] = self.now_s + wait_s
+            yield  # until the timer fires
+
+    # ------------------------------------------------------------ the decision
 
     def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
-        """Wait until a machine has a credit, and get a decision: from the client of an episode, the
-        policy, or the fallback.
-        """
+        """Get a decision from the client or the policy, and return the attempt that follows it."""
         routes = self.observer.routes
         if request.is_late and request.step_decision is not None:
+            # An episode has one step for each request, so its agent is not asked again.
             route = routes.choose_unseen(request, self.now_s)
             return routes.make_attempt(request, request.step_decision, route)
 
-        decision = request.submit.decision
-        if decision is not None:
+        if request.submit.decision is not None:
             request.decided_by = "client"
             route = routes.choose_unseen(request, self.now_s)
+            decision = request.submit.decision
         else:
-            # A hit needs no credit.
-            may_be_cached = (
-                request.inspected is not None and request.inspected.fingerprint is not None
-            )
-            if not may_be_cached and self.dispatcher.hold_undecided(request, self.now_s):
-                yield
+            if self._hold_for_credit(request):
+                yield  # until a machine has a credit, or the deadline is near
                 self.dispatcher.forget(request)
-            request.max_similarity = self.intake.find_max_similarity(
-                request.submit, with_budget=True
-            )
-            route, observation = self.observer.observe(
-                request, self.now_s, self.limiter.find_max_loss(request)
-            )
-            request.observation = observation
-            self.observer.trends = observation.trends
+
+            route, observation = self._observe(request)
             if request.caller.decides:
-                decision = self.decider.accept(
-                    request, (yield from self._ask_client(request, observation))
-                )
-                request.step_decision = decision
+                decision = yield from self._ask_agent(request, observation)
             else:
                 decision = self.decider.decide(request, observation)
+
+        # A decision may also set the aggregation frequency of a training job.
         if decision.tau is not None and self.observer.job is not None:
             self.node.out += self.observer.job.set_tau(decision.tau, self.now_s)
         return routes.make_attempt(request, decision, route)
 
-    def _ask_client(
-        self, request: DeviceRequest, observation: Observation
-    ) -> Flow[Decision | None]:
+    def _hold_for_credit(self, request: DeviceRequest) -> bool:
+        """Queue a request that cannot be decided yet, and return whether it has to wait."""
+        may_be_cached = request.inspected is not None and request.inspected.fingerprint is not None
+        if may_be_cached:
+            return False  # a cache hit needs no credit
+        return self.dispatcher.hold_undecided(request, self.now_s)
+
+    def _observe(self, request: DeviceRequest) -> tuple[bytes | None, Observation]:
+        """Choose a route, and observe it under the current limits on privacy and losses."""
+        request.max_similarity = self.intake.find_max_similarity(request.submit, with_budget=True)
+        max_loss = self.limiter.find_max_loss(request)
+        route, observation = self.observer.observe(request, self.now_s, max_loss)
+
+        request.observation = observation
+        self.observer.trends = observation.trends
+        return route, observation
+
+    def _ask_agent(self, request: DeviceRequest, observation: Observation) -> Flow[Decision]:
+        """Let the client decide, which is the agent of a Gymnasium episode.
+
+        If its reply is late or invalid, the fallback decides.
+        """
         asked_at_s = self.now_s
         self.node.out.append(Send(target="down", peer=request.sender, message=observation))
         self.dispatcher.timers[request] = asked_at_s + self.decider.budget_s
         request.caller.questions.add(request.request_id)
-        signal = yield
+
+        signal = yield  # until the client replies, or the timer fires
+
         request.caller.questions.remove(request.request_id)
         self.dispatcher.forget(request)
         request.deciding_s = self.now_s - asked_at_s
-        return signal if isinstance(signal, Decision) else None
 
-    def _run_cascade(
-        self, request: DeviceRequest, cascade: Plan, escalation: Attempt
+        reply = signal if isinstance(signal, Decision) else None
+        request.step_decision = self.decider.accept(request, reply)
+        return request.step_decision
+
+    # ------------------------------------------------------------ attempts
+
+    def _run(
+        self, request: DeviceRequest, attempt: Attempt, cascade: Plan | None
     ) -> Flow[Response | Failed]:
-        """Try the cheap step on the device.
+        """Carry out a decision: reuse a response, run a cascade, or else run the attempt."""
+        request.first = attempt
+        self.limiter.reserve(request, attempt.plan)
 
-        If it fails, or its response is too risky, make the attempt with the full model.
+        reused = self._try_reuse(request, attempt.plan)
+        if reused is not None:
+            return reused
+
+        # A cascade is lossy itself, and can escalate only to an exact attempt.
+        if cascade is not None and not request.wants_exact and not attempt.plan.losses:
+            return (yield from self._run_cascade(request, cascade, attempt))
+        return (yield from self._run_with_failover(request, attempt))
+
+    def _run_with_failover(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
+        """Run an attempt, and add others while it fails or is at risk of missing the deadline.
+
+        The first valid response wins. Without one, the last failure is returned.
         """
-        assert cascade.decision.first is not None
-        hosted = request.hosted
-        plan = hosted.plan(hosted.manifest.decide_on_device(*cascade.decision.first))
-        if self.failover.can_compute(request, plan.decision.variant):
-            self.limiter.reserve(request, cascade)
-            request.first = Attempt(request, plan, is_first_step=True)
-            end = yield from self._attempt(request, request.first)
-            self.dispatcher.forget(request)
-
-            if isinstance(end, Response) and self.gates.judge(
-                request, cascade.decision.first, self.now_s
-            ):
-                request.cascade = cascade.decision
-                request.losses += f", {CASCADE}"
-                return end
-            if isinstance(end, Response) and self._may_keep(request, plan):
-                self.limiter.reserve(request, plan)
-                if self.now_s >= find_delivery_at_s(request):
-                    return end
-                keep_first_response(request, self.node.pipeline)
-
-        escalate(request)
-        request.first = escalation
-        end = yield from self._attempt(request, escalation)
-        if request.prediction is not None and not request.losses:
-            self.gates.add_check(request, request.prediction.prediction)
-        return end
-
-    def _may_keep(self, request: DeviceRequest, plan: Plan) -> bool:
-        """Whether a risky response is better than a late one."""
-        is_allowed = request.hosted.classify(plan.decision) <= self.limiter.find_max_loss(request)
-        return is_allowed and request.submit.decision is None and not request.is_late
-
-    def _attempt(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
-        """Carry out the decision, and add attempts while it fails or is at risk.
-
-        The first valid response wins.
-        """
-        failure = NO_ROOM
-        num_before = len(request.attempts)
+        num_earlier = len(request.attempts)
         if isinstance(first.end, Failed):  # its decision names an unknown route
             self.node.pipeline.end(first, first.end, self.now_s)
         else:
             self.dispatcher.submit(request, first, self.now_s)
 
+        failure = NO_CAPACITY
         while True:
-            signal = yield
-            is_at_risk = self.now_s >= request.hedge_at_s
+            signal = yield  # until an attempt ends, or the timer fires
+
+            options: list[Attempt] = []
             if isinstance(signal, Attempt):
-                end = self._judge(request, signal)
-                # A bad input may have crashed a worker, so it ends its hedges too. Invalid outputs
-                # may be their machine's fault.
-                if isinstance(end, Response) or (
-                    end.status == "bad_input" and not end.outputs.frames
-                ):
-                    return end
-                failure = end
-            elif is_at_risk:
-                # A backup cannot start while the device computes its part of the first attempt, so
-                # it is considered again soon.
-                request.hedge_at_s = (
-                    self.now_s + OVERDUE_S if first.state in ("queued", "computing") else math.inf
-                )
-                self.failover.suspect(request, self.now_s)
+                result = self._validate(request, signal)
+                if isinstance(result, Response) or _is_rejected_input(result):
+                    return result
+                failure = result
+                options = self._list_failovers(request, first, num_earlier)
+            elif self.now_s >= request.hedge_at_s:
+                self._mark_at_risk(request, first)
+                options = self._list_failovers(request, first, num_earlier)
 
-            tried = [first, *(each for each in request.attempts[num_before:] if each is not first)]
-            wants_more = is_at_risk or isinstance(signal, Attempt)
-            self.dispatcher.offer(
-                request,
-                self.failover.list_options(request, tried, self.now_s) if wants_more else (),
-                self.now_s,
-            )
-            if not request.options and all(
-                each.state == "ended" and each not in self.node.pipeline.ended
-                for each in request.attempts
-            ):
-                self.node.counters["refused_wait"] += failure is NO_ROOM
-                return failure
+            self.dispatcher.offer(request, options, self.now_s)
+            if not self._has_pending_attempt(request):
+                break
 
-    def _judge(self, request: DeviceRequest, attempt: Attempt) -> Response | Failed:
-        """The end of an attempt.
+        was_shed = failure is NO_CAPACITY
+        self.node.counters["refused_wait"] += 1 if was_shed else 0
+        return failure
 
-        Outputs that the model cannot have computed count as a failure of its machine.
-        """
-        end = attempt.end
-        assert end is not None, "cancelled attempts signal nothing"
-        if isinstance(end, Response):
-            end = attempt.end = self._read(request, attempt.plan, end)
-            self.failover.judge(request, attempt, self.now_s)
-        if isinstance(end, Response):
-            request.computed = attempt
-        return end
+    def _mark_at_risk(self, request: DeviceRequest, first: Attempt) -> None:
+        """Ping the server of a request that is at risk, and set when to consider hedging again."""
+        if first.state in ON_DEVICE:
+            # No backup can start while the device computes its own stages, so check again soon.
+            request.hedge_at_s = self.now_s + OVERDUE_S
+        else:
+            request.hedge_at_s = math.inf
+        self.failover.suspect(request, self.now_s)
 
-    def _read(
-        self, request: DeviceRequest, plan: Plan | None, response: Response
-    ) -> Response | Failed:
-        manifest = request.hosted.manifest
-        variant = manifest.full_variant if plan is None else plan.decision.variant
-        read = read_objects if request.wants_objects else self.read
-        if request.omitted:
-            read = partial(read_prediction, omitted=request.omitted)
+    def _list_failovers(
+        self, request: DeviceRequest, first: Attempt, num_earlier: int
+    ) -> list[Attempt]:
+        """List further attempts. The `num_earlier` that came before `first` are ignored."""
+        others = [attempt for attempt in request.attempts[num_earlier:] if attempt is not first]
+        return self.failover.list_options(request, [first, *others], self.now_s)
 
-        request.prediction = read(manifest, variant, response.exit, response.outputs)
-        if request.prediction is not None:
-            request.response = response
-            request.losses = name_losses(manifest, plan, response)
+    def _has_pending_attempt(self, request: DeviceRequest) -> bool:
+        """Return whether an attempt waits for a credit, is running, or has an unread result."""
+        if request.options:
+            return True
+        unread = self.node.pipeline.ended
+        return any(attempt.state != "ended" or attempt in unread for attempt in request.attempts)
+
+    # ------------------------------------------------------------ cascades
+
+    def _run_cascade(
+        self, request: DeviceRequest, cascade: Plan, escalation: Attempt
+    ) -> Flow[Response | Failed]:
+        """Try a cheap step on the device, and escalate to the full model if that is not enough."""
+        response = yield from self._run_first_step(request, cascade)
+        if response is not None:
             return response
 
-        # Floats for a user's network are not checked on arrival, because NaN may stand for a
-        # missing value.
-        has_own_floats = manifest.own_inputs and any(
-            spec.dtype.startswith("float") for spec in request.payload.specs
-        )
-        if has_own_floats and is_well_formed(
-            manifest, variant, response.exit, response.outputs, request.omitted
-        ):
-            return Failed(
-                "bad_input", "the model's output for this input is not finite", response.outputs
-            )
-        return Failed("internal", "the exit's output has the wrong type or shape, or is not finite")
+        escalate(request)
+        request.first = escalation
+        result = yield from self._run_with_failover(request, escalation)
+
+        # The exact prediction shows whether the first step was correct, which calibrates the gate.
+        if request.prediction is not None and not request.losses:
+            self.gates.add_check(request, request.prediction.prediction)
+        return result
+
+    def _run_first_step(self, request: DeviceRequest, cascade: Plan) -> Flow[Response | None]:
+        """Run the cheap step of a cascade. Return its response, or None to escalate."""
+        step = cascade.decision.first
+        assert step is not None
+        hosted = request.hosted
+        plan = hosted.plan(hosted.manifest.decide_on_device(*step))
+        if not self.failover.can_compute(request, plan.decision.variant):
+            return None
+
+        self.limiter.reserve(request, cascade)
+        request.first = Attempt(request, plan, is_first_step=True)
+        result = yield from self._run_with_failover(request, request.first)
+        self.dispatcher.forget(request)
+        if isinstance(result, Failed):
+            return None
+
+        is_confident = self.gates.judge(request, step, self.now_s)
+        if is_confident:
+            request.cascade = cascade.decision
+            request.losses += f", {CASCADE}"
+            return result
+
+        if self._prefers_risky_to_late(request, plan):
+            self.limiter.reserve(request, plan)
+            if self.now_s >= find_delivery_at_s(request):
+                return result  # no time is left for the full model
+            keep_first_response(request, self.node.pipeline)  # in case the full model is late
+        return None
+
+    def _prefers_risky_to_late(self, request: DeviceRequest, plan: Plan) -> bool:
+        """Return whether an unconfident response of this plan is better than a missed deadline."""
+        is_allowed = request.hosted.classify(plan.decision) <= self.limiter.find_max_loss(request)
+        return is_allowed and request.submit.decision is None and not request.is_late
+
+    # ------------------------------------------------------------ outputs
+
+    def _validate(self, request: DeviceRequest, attempt: Attempt) -> Response | Failed:
+        """Return the result of an attempt. Invalid outputs count as a failure of its machine."""
+        assert attempt.end is not None, "cancelled attempts signal nothing"
+        if isinstance(attempt.end, Failed):
+            return attempt.end
+
+        result = self._read_outputs(request, attempt.plan, attempt.end)
+        attempt.end = result
+        self.failover.judge(request, attempt, self.now_s)
+        if isinstance(result, Response):
+            request.computed = attempt
+        return result
+
+    def _read_outputs(
+        self, request: DeviceRequest, plan: Plan | None, response: Response
+    ) -> Response | Failed:
+        """Store a response and its prediction in the request, or explain why it is invalid."""
+        if request.omitted:
+            read: ReadPrediction = partial(read_prediction, omitted=request.omitted)
+        elif request.wants_objects:
+            read = read_objects
+        else:
+            read = self.read
+
+        manifest = request.hosted.manifest
+        variant = manifest.full_variant if plan is None else plan.decision.variant
+        request.prediction = read(manifest, variant, response.exit, response.outputs)
+        if request.prediction is None:
+            return _explain_invalid_outputs(request, variant, response)
+
+        request.response = response
+        request.losses = name_losses(manifest, plan, response)
+        return response
+
+
+def _has_hard_deadline(request: DeviceRequest) -> bool:
+    """Return whether the request times out at its deadline, as late work does too."""
+    return request.due_at_s == request.expires_at_s
+
+
+def _may_finish_late(request: DeviceRequest, result: Response | Failed) -> bool:
+    """Return whether the request has only missed its SLO, and may succeed before its timeout."""
+    if isinstance(result, Response) or _has_hard_deadline(request):
+        return False
+    return result.status in RETRYABLE_STATUSES
+
+
+def _split_off_cascade(attempt: Attempt) -> Plan | None:
+    """Return the attempt's plan if that is a cascade, or else None.
+
+    The attempt keeps the plan without its cheap first step, and so becomes the escalation.
+    """
+    plan = attempt.plan
+    if plan.decision.first is None:
+        return None
+    attempt.plan = attempt.request.hosted.plan(replace(plan.decision, first=None))
+    return plan
+
+
+def _is_rejected_input(failure: Failed) -> bool:
+    """Return whether a bad input gave no outputs at all.
+
+    It may have crashed a worker, so no other machine should compute it. Outputs that are not
+    finite, in contrast, may be the fault of their machine.
+    """
+    return failure.status == "bad_input" and not failure.outputs.frames
+
+
+def _explain_invalid_outputs(request: DeviceRequest, variant: str, response: Response) -> Failed:
+    """Blame the input if it may have made the outputs NaN or infinite, or else the machine."""
+    manifest = request.hosted.manifest
+    # Floats for a user's model are not checked on arrival, because NaN may mean a missing value.
+    has_floats = any(spec.dtype.startswith("float") for spec in request.payload.specs)
+    if manifest.own_inputs and has_floats:
+        outputs = try_unpack(response.outputs)
+        if has_declared_types(manifest, variant, response.exit, outputs, request.omitted):
+            message = "the model's output for this input is not finite"
+            return Failed("bad_input", message, response.outputs)
+
+    return Failed("internal", "the exit's output has the wrong type or shape, or is not finite")

@@ -7,7 +7,6 @@ cloud behind it, and their two links. It leaves out the routes that fail, if oth
 takes the one with the lowest score. To keep a policy away from a tier, a view shows the tier as
 unreachable (UNKNOWN_NODE).
 
-
 A peer is the first server of a route, and `up` is the connection to it. Its circuit breakers name
 the tiers that have failed lately.
 """
@@ -15,6 +14,7 @@ the tiers that have failed lately.
 from __future__ import annotations
 
 import math
+from collections.abc import Container, Sequence
 
 from msgspec.structs import replace
 
@@ -70,28 +70,43 @@ class Routes:
     def choose(
         self, request: DeviceRequest, at_s: float
     ) -> tuple[bytes | None, RouteView, tuple[RouteView, ...]]:
-        """A request's route as `Attempt.route` names it, the view of it, and the views of all
-        routes if there are several.
+        """Choose the route of a request.
+
+        Returns:
+            The route's address for `Attempt.route`, the view of the route, and the views of all
+            routes if there are several.
         """
         peers = self._node.peers.routes
         if not peers:
             return None, NO_ROUTE, ()
         if len(peers) == 1:
-            return (
-                peers[0].connection.name,
-                self._view(peers[0], request, peers[0].breakers.list_avoided(at_s), at_s),
-                (),
-            )
+            peer = peers[0]
+            view = self._view(peer, request, peer.breakers.list_avoided(at_s), at_s)
+            return peer.connection.name, view, ()
 
         failing = [peer.breakers.list_avoided(at_s) for peer in peers]
         views = [
             self._view(peer, request, avoided, at_s)
             for peer, avoided in zip(peers, failing, strict=True)
         ]
+        usable = _list_usable(views, failing)
+        candidates = [self._make_route(peers[index], views[index]) for index in usable]
 
-        # Narrow the routes down. If none is reachable, the home edge (index 0) remains.
-        reachable = [index for index, view in enumerate(views) if view.edge.reachable]
-        working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
+        router = self._find_router(request)
+        scores = [
+            routes.score(router, candidate, place, len(candidates))
+            for place, candidate in enumerate(candidates)
+        ]
+        best_place = scores.index(min(scores))
+        best = usable[best_place]
+
+        routes.note_choice(router, candidates[best_place])
+        self._last_turns = {peer.name: self._last_turns.get(peer.name, 0) for peer in peers}
+        self._last_turns[peers[best].name] = router.turn
+        return peers[best].name, views[best], tuple(views)
+
+    def _find_router(self, request: DeviceRequest) -> routes.Router:
+        """The device's router. The first request creates it, because it needs a deadline."""
         if self._router is None:
             topology = self._topology
             self._router = routes.make_router(
@@ -100,22 +115,10 @@ class Routes:
                 topology.num_devices,
                 request.submit.deadline_s,
             )
-
-        router = self._router
-        candidates = [self._make_route(peers[index], views[index]) for index in working]
-        best_place = min(
-            range(len(working)),
-            key=lambda place: routes.score(router, candidates[place], place, len(working)),
-        )
-        routes.note_choice(router, candidates[best_place])
-        best = working[best_place]
-        self._last_turns = {peer.name: self._last_turns.get(peer.name, 0) for peer in peers} | {
-            peers[best].name: router.turn
-        }
-        return peers[best].name, views[best], tuple(views)
+        return self._router
 
     def choose_unseen(self, request: DeviceRequest, at_s: float) -> bytes | None:
-        """The route of a request that came with its client's decision, and so needs no observation."""
+        """The route of a request that has its decision already, and so needs no observation."""
         if self._node.peers.further:
             return self.choose(request, at_s)[0]
         return None
@@ -131,23 +134,25 @@ class Routes:
         attempt = Attempt(request, request.hosted.plan(decision), route)
         if attempt.plan.top == DEVICE:
             return attempt
+
         if decision.route:
-            named = {peer.label: peer.name for peer in peers.routes}
-            attempt.route = named.get(decision.route, route)
-            if decision.route not in named:
-                attempt.end = Failed(
-                    "peer_lost",
-                    f"the device has no route {decision.route!r}, only"
-                    f" {', '.join(named) or 'none'}",
-                )
-        if (peer := peers.find(attempt.route)) is not None:
+            addresses = {peer.label: peer.name for peer in peers.routes}
+            if decision.route in addresses:
+                attempt.route = addresses[decision.route]
+            else:
+                known = ", ".join(addresses) or "none"
+                text = f"the device has no route {decision.route!r}, only {known}"
+                attempt.end = Failed("peer_lost", text)
+
+        peer = peers.find(attempt.route)
+        if peer is None:
+            return attempt
+        if peer.connection.leads_to_cloud:
             # On the direct route, the cloud also computes the stages of the edge.
-            if peer.connection.leads_to_cloud:
-                attempt.plan = request.hosted.plan(
-                    replace(decision, cuts=(decision.cuts[0], decision.cuts[0]))
-                )
-            if self._router is not None:
-                self._note_offload(self._router, attempt, peer.connection)
+            device_cut = decision.cuts[0]
+            attempt.plan = request.hosted.plan(replace(decision, cuts=(device_cut, device_cut)))
+        if self._router is not None:
+            self._note_offload(self._router, attempt, peer.connection)
         return attempt
 
     def _note_offload(self, router: routes.Router, attempt: Attempt, up: Connection) -> None:
@@ -171,13 +176,8 @@ class Routes:
         elif attempt.plan.top == CLOUD:
             wan_bytes = sizes.estimate_bytes(request, decision, decision.cuts[1])
 
-        routes.note_request(
-            router.usual,
-            sizes.estimate_bytes(request, decision, decision.cuts[0]),
-            edge_s,
-            wan_bytes,
-            cloud_s,
-        )
+        uplink_bytes = sizes.estimate_bytes(request, decision, decision.cuts[0])
+        routes.note_request(router.usual, uplink_bytes, edge_s, wan_bytes, cloud_s)
 
     def _make_route(self, peer: Peer, view: RouteView) -> routes.Route:
         """A route in the form that `routes.score` takes."""
@@ -197,50 +197,40 @@ class Routes:
     def _view(
         self, peer: Peer, request: DeviceRequest, failing: list[Tier], at_s: float
     ) -> RouteView:
-        """A route as the policy sees it for this request.
-
-        `failing`: the tiers that the route's circuit breakers avoid.
-        """
+        """A route as the policy sees it. `failing` has the tiers that its breakers avoid."""
         up = peer.connection
         hosted = request.hosted
         load = peer.expect_load(request, at_s)
-        ahead = (
-            self._dispatcher.sum_waiting(request, peer) if self._dispatcher.queues else WorkAhead()
-        )
-        for other in self._node.peers.active:
-            if other is peer or other.connection in up.on_same_link:
-                for attempt in other.attempts.values():
-                    if not attempt.sent_at_s:
-                        ahead.uplink_bytes += attempt.estimate.uplink_bytes
+        ahead = self._sum_work_ahead(request, peer)
 
-        # The wan is unknown if the peer has reported none.
-        uplink, wan = (*up.list_link_views(at_s), UNKNOWN_LINK)[:2]
-        uplink = assume_downlink(
-            uplink, self._node.pipeline.estimator.sizes.estimate_response_bytes(request)
-        )
+        links = up.list_link_views(at_s)
+        response_bytes = self._node.pipeline.estimator.sizes.estimate_response_bytes(request)
+        uplink = assume_downlink(links[0], response_bytes)
+        wan = links[1] if len(links) > 1 else UNKNOWN_LINK
+
         servers = dict(up.servers) if up.takes_work else {}
         if failing == ["edge"] and len(servers) > 1:
-            # Hiding the edge would also close the way to its cloud.
+            # Hiding the edge would also close the way to its cloud, so it only looks far too busy.
             load.edge_s = 2 * (request.due_at_s - request.arrived_at_s)
         elif failing:
             # If the device is too slow, a failing tier is the better chance. A sick one is none.
             hidden = failing if self._can_stay(request, at_s) else peer.breakers.sick
-            servers = {tier: node for tier, node in servers.items() if tier not in hidden}
-        if (
-            lacking := up.find_other_version(hosted.manifest.model, hosted.version, with_cloud=True)
-        ) is not None:
-            servers = {
-                tier: node for tier, node in servers.items() if tier not in (lacking.tier, "cloud")
-            }
+            servers = _hide(servers, hidden)
+
+        lacking = up.find_other_version(hosted.manifest.model, hosted.version, with_cloud=True)
+        if lacking is not None:  # it has another version of the model
+            servers = _hide(servers, (lacking.tier, "cloud"))
 
         edge = cloud = UNKNOWN_NODE
         if "edge" in servers:
+            backlog_s = load.edge_s + ahead.edge_s
             edge = self._view_server(
-                up, servers["edge"], load.edge_s + ahead.edge_s, load.num_on_edge, hosted, at_s
+                up, servers["edge"], hosted, at_s, backlog_s=backlog_s, num_own=load.num_on_edge
             )
         if "cloud" in servers:
+            backlog_s = load.cloud_s + ahead.cloud_s
             cloud = self._view_server(
-                up, servers["cloud"], load.cloud_s + ahead.cloud_s, load.num_in_cloud, hosted, at_s
+                up, servers["cloud"], hosted, at_s, backlog_s=backlog_s, num_own=load.num_in_cloud
             )
 
         # On the direct route, policies see the cloud in the place of the edge.
@@ -254,13 +244,25 @@ class Routes:
             uplink=replace(uplink, outstanding_bytes=uplink.outstanding_bytes + ahead.uplink_bytes),
             wan=replace(wan, outstanding_bytes=load.wan_bytes),
             neighbours_load=up.others_load,
-            contention=_estimate_contention(up, edge, cloud, wan)
-            if any(up.others_shares)
-            else NO_CONTENTION,
+            contention=_estimate_contention(up, edge, cloud, wan),
             num_other_devices=up.num_others,
         )
 
+    def _sum_work_ahead(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
+        """The work for a route that is still on the device, and will go before a request."""
+        dispatcher = self._dispatcher
+        ahead = dispatcher.sum_waiting(request, peer) if dispatcher.queues else WorkAhead()
+
+        # Add the attempts that have started, but have not been sent over this link yet.
+        for other in self._node.peers.active:
+            if other is peer or other.connection in peer.connection.on_same_link:
+                for attempt in other.attempts.values():
+                    if not attempt.sent_at_s:
+                        ahead.uplink_bytes += attempt.estimate.uplink_bytes
+        return ahead
+
     def _can_stay(self, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the device can compute the request's fastest backup on time."""
         wait_s = self._dispatcher.estimate_device_wait_s(request, at_s)
         return at_s + wait_s + self._failover.estimate_backup_s(request, at_s) <= request.due_at_s
 
@@ -268,15 +270,16 @@ class Routes:
         self,
         up: Connection,
         server: NodeTelemetry,
-        backlog_s: float,
-        num_own: int,
         hosted: HostedModel,
         at_s: float,
+        *,
+        backlog_s: float,
+        num_own: int,
     ) -> NodeView:
         """The view of a server.
 
-        The first of a route has its own speed and cores if it may differ from a cost model's one
-        edge.
+        A cost model knows only one edge. So if the first server of a route may differ from that
+        one, its view also has its speed and its cores.
         """
         age_s = at_s - up.date_report(server) + up.estimate.delay_s
         view = NodeView(
@@ -286,12 +289,12 @@ class Routes:
             age_s=age_s,
             batch_gain=server.batch_gain,
         )
-        if (server.tier == "edge" or up.leads_to_cloud) and (
-            self._node.peers.further or self._topology.edges or server.batch_gain > 1
-        ):
-            return replace(
-                view, time_factor=self._compute_time_factor(server, hosted), cores=server.cores
-            )
+
+        is_first = server.tier == "edge" or up.leads_to_cloud
+        may_differ = self._node.peers.further or self._topology.edges or server.batch_gain > 1
+        if is_first and may_differ:
+            time_factor = self._compute_time_factor(server, hosted)
+            return replace(view, time_factor=time_factor, cores=server.cores)
         return view
 
     def _compute_time_factor(self, server: NodeTelemetry, hosted: HostedModel) -> float:
@@ -300,11 +303,25 @@ class Routes:
         Cost models follow the speeds that the home edge reports.
         """
         # `speeds` begins with the device; without a report from upstream, `server` stands in.
-        home = (*self._node.speeds, server)[1]
+        speeds = self._node.speeds
+        home = speeds[1] if len(speeds) > 1 else server
         factor = server.compute_time_factor(home, hosted.version)
         if server.tier == "cloud":
             return factor * compute_cloud_time_factor(hosted.manifest)
         return factor
+
+
+def _list_usable(views: Sequence[RouteView], failing: Sequence[list[Tier]]) -> list[int]:
+    """The indices of the working routes, or else the reachable ones, or else the home edge."""
+    reachable = [index for index, view in enumerate(views) if view.edge.reachable]
+    if not reachable:
+        return [0]
+    working = [index for index in reachable if "edge" not in failing[index]]
+    return working if working else reachable
+
+
+def _hide(servers: dict[Tier, NodeTelemetry], tiers: Container[str]) -> dict[Tier, NodeTelemetry]:
+    return {tier: server for tier, server in servers.items() if tier not in tiers}
 
 
 def compute_cloud_time_factor(manifest: Manifest) -> float:
@@ -323,10 +340,11 @@ def compute_cloud_time_factor(manifest: Manifest) -> float:
 def _estimate_contention(
     up: Connection, edge: NodeView, cloud: NodeView, wan: LinkView
 ) -> tuple[float, float, float]:
-    """The jobs of other devices on edge, wan and cloud.
+    """The jobs of other devices on edge, wan and cloud."""
+    if not any(up.others_shares):
+        return NO_CONTENTION
 
-    The zeros stand for tiers that have not reported.
-    """
+    # The zeros stand for tiers that have not reported.
     edge_share, cloud_share = (*up.others_shares, 0.0)[:2]
     edge_jobs, cloud_jobs = (*(node.mean_jobs for node in up.last_telemetry), 0.0, 0.0)[:2]
     return compute_contention(

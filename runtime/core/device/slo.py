@@ -20,9 +20,11 @@ from drlctl.runtime.messages import Outcome, Status
 SHORTEST_SHARE = 0.9
 """A caller's deadline or timeout down to this share of the SLO stands for the SLO.
 
-Frontends subtract their own time, and a client's timer starts before the device's.
+Frontends subtract their own time, and a client's timer starts before the device's, so a share of 1
+would hide real misses. A much smaller one would blame the device for a caller's short deadlines.
 """
 OUT_OF_TIME = ("late", "deadline", "overload")
+"""The statuses that too short a deadline can cause."""
 
 
 class SloCounter:
@@ -90,7 +92,13 @@ class SloCounter:
         self._count("late", request.deadline_s, self._uncounted.pop(request))
 
     def _count(self, status: Status, deadline_s: float, slo_s: float) -> None:
-        """`deadline_s`: the request's own. `slo_s`: the SLO at its arrival."""
+        """Count a request in the node's totals, and in the ledger if it tests the present SLO.
+
+        Args:
+            status: How the request has ended.
+            deadline_s: Its own deadline.
+            slo_s: The SLO at its arrival.
+        """
         if status == "bad_input":
             return
         is_missed = status != "ok"
