@@ -2,7 +2,9 @@
 
 Credits, hedging, load shedding, time budgets and the backlogs that a policy sees all use it.
 
-    this node's queue --> its stages --> link --> edge's queue --> its stages --> wan --> cloud's queue --> its stages --> back
+    this node's queue --> its stages --> link
+        --> edge's queue --> its stages --> wan
+        --> cloud's queue --> its stages --> back
 
 A server's report is one link delay old when it arrives, so both directions of a link are counted
 before the queue behind it.
@@ -45,6 +47,7 @@ class ServerWork(msgspec.Struct, frozen=True):
 
     expected_s: float = 0.0
     least_s: float = 0.0
+    """An optimistic estimate, on which refusals may be based."""
     busy_s: float = 0.0
     """Its time at full load, beside other jobs and in a batch."""
     load_s: float = 0.0
@@ -54,33 +57,35 @@ class ServerWork(msgspec.Struct, frozen=True):
 NOTHING_AHEAD = WorkAhead()
 NO_WORK = ServerWork()
 LARGE_RESPONSE_BYTES = 1 << 20
-"""A larger response would block a slow downlink for too long to be simply tried."""
+"""Above this size, a response would block a slow downlink for too long to be simply tried.
+
+Smaller responses are tried, which measures the downlink. With a much lower limit, a mere guess of
+its rate could keep ordinary requests on the device.
+"""
 DOWNLINK_FACTOR = 2.0
-"""For such a response, an unmeasured downlink is assumed to be this many times as fast as the
-uplink.
+"""For a large response, an unmeasured downlink is taken to be this many times the uplink's rate.
+
+Downlinks are often the faster direction. Too high a guess sends requests whose responses come late,
+and too low a guess keeps them on the device.
 """
 
 
 def assume_downlink(link: LinkView, response_bytes: int) -> LinkView:
-    """The link, with an assumed sending time for a large response that no recent measurement
-    covers.
-    """
-    if response_bytes <= max(LARGE_RESPONSE_BYTES, link.response_s and 2 * link.response_bytes):
+    """The link, with an assumed sending time if no measurement covers so large a response."""
+    covered_bytes = 2 * link.response_bytes if link.response_s else 0
+    if response_bytes <= max(LARGE_RESPONSE_BYTES, covered_bytes):
         return link
-    # A small response may have passed in a burst.
-    is_measured = link.response_s and link.response_bytes > LARGE_RESPONSE_BYTES
-    bytes_per_s = (
-        link.response_bytes / link.response_s
-        if is_measured
-        else DOWNLINK_FACTOR * link.rate_bytes_per_s
-    )
+
+    # A small response tells little, because it may have passed in a burst.
+    if link.response_s and link.response_bytes > LARGE_RESPONSE_BYTES:
+        bytes_per_s = link.response_bytes / link.response_s
+    else:
+        bytes_per_s = DOWNLINK_FACTOR * link.rate_bytes_per_s
     return replace(link, response_bytes=response_bytes, response_s=response_bytes / bytes_per_s)
 
 
 class Estimator:
-    """Estimates attempts from a node's own queue, its measurements of links, and the reports of its
-    peers.
-    """
+    """Estimates attempts from a node's queue, its link measurements and its peers' reports."""
 
     def __init__(self, spec: NodeSpec, scheduler: Scheduler, bytes_of: BytesOf) -> None:
         self.sizes = PayloadSizes(bytes_of)
@@ -91,91 +96,103 @@ class Estimator:
     def update(
         self, attempt: Attempt, peer: Peer | None, at_s: float, ahead: WorkAhead = NOTHING_AHEAD
     ) -> Estimate:
-        """Estimate an attempt that starts now, and store the result in it.
+        """Estimate an attempt that starts now, store the estimate in it, and return it.
 
-        `peer`: its next server, if it has one.
+        Args:
+            attempt: The attempt.
+            peer: Its next server, if it has one.
+            at_s: The current time.
+            ahead: Work that has not started yet, but will go first.
         """
+        estimate = attempt.estimate
+        ready_s = estimate.local_s = estimate.least_s = 0.0
+        if attempt.plan.has_stages[self._tier]:
+            ready_s = self._estimate_own_stages_s(attempt, ahead, at_s)
+        estimate.expected_at_s = at_s + ready_s
+
+        if peer is not None and attempt.plan.top != self._tier:
+            self._add_upstream(attempt, peer, ready_s, ahead, at_s)
+        return estimate
+
+    def _add_upstream(
+        self, attempt: Attempt, peer: Peer, ready_s: float, ahead: WorkAhead, at_s: float
+    ) -> None:
+        """Add links and servers to the estimate of an attempt that can be sent in `ready_s`."""
         request = attempt.request
         plan = attempt.plan
         estimate = attempt.estimate
-        ready_s = estimate.local_s = estimate.least_s = 0.0
-        if plan.has_stages[self._tier]:
-            ready_s = self._estimate_own_stages_s(attempt, ahead, at_s)
-        estimate.expected_at_s = at_s + ready_s
-        if peer is None or plan.top == self._tier:
-            return estimate
-
         up = peer.connection
         link = up.estimate
-        has_wan = plan.top > self._tier + 1 and not up.leads_to_cloud
-        estimate.uplink_bytes = self.sizes.estimate_bytes(
-            request, plan.decision, plan.decision.cuts[self._tier]
-        )
-        estimate.wan_bytes = (
-            self.sizes.estimate_bytes(request, plan.decision, plan.decision.cuts[1])
-            if has_wan
-            else 0
-        )
-        wan_delays_s = wan_s = 0.0
-        if has_wan and up.links:
-            wan_delays_s = 2 * up.links[0].delay_s
-            wan_s = wan_delays_s + estimate.wan_bytes / max(
-                up.links[0].rate_bytes_per_s, FLOOR_BYTES_PER_S
-            )
+
+        # What the attempt needs of each link and server.
+        cut = plan.decision.cuts[self._tier]
+        estimate.uplink_bytes = self.sizes.estimate_bytes(request, plan.decision, cut)
+        sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
+        wan_delays_s, wan_s = self._estimate_wan_s(attempt, up)
         edge = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
         cloud = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
         estimate.edge_load_s = edge.load_s
         estimate.cloud_load_s = cloud.load_s
+
+        # What they have to do first.
         load = peer.expect_load(request, at_s)
         response_bytes = self.sizes.estimate_response_bytes(request)
         uplink = assume_downlink(up.view_link(at_s), response_bytes)
-        response_s = uplink.response_s and uplink.expect_response_s(response_bytes)
-
-        sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         link_backlog_s = (uplink.outstanding_bytes + ahead.uplink_bytes) / link.rate_bytes_per_s
+
+        # Its way through their queues, in seconds from now.
         arrives_s = estimate_done_s(ready_s, link_backlog_s, sending_s) + 2 * link.delay_s
         at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead.edge_s, edge.expected_s) + wan_s
-        estimate.arrives_at_s = at_s + arrives_s
         computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud.expected_s)
+        response_s = uplink.expect_response_s(response_bytes) if uplink.response_s else 0.0
+        estimate.arrives_at_s = at_s + arrives_s
         estimate.expected_at_s = at_s + estimate_done_s(computed_s, load.downlink_s, response_s)
         estimate.response_bytes = response_bytes
         estimate.response_s = response_s
         estimate.link_s = max(sending_s, response_s)
 
+        # Its least latency, with empty queues.
+        least_sending_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, at_s)
         estimate.upstream_s = edge.least_s + wan_delays_s + cloud.least_s
-        estimate.remainder_s = (
-            link_estimate.estimate_sending_s(link, estimate.uplink_bytes, at_s)
-            + 2 * link.delay_s
-            + estimate.upstream_s
-        )
+        estimate.remainder_s = least_sending_s + 2 * link.delay_s + estimate.upstream_s
         estimate.least_s += estimate.remainder_s
 
-        return_s = response_s + link_estimate.estimate_extra_delay_s(link)
+        # The credits that it takes of its last server and of the downlink.
         if plan.top == EDGE:
-            last_server = (
-                edge.load_s,
-                edge.busy_s,
-                arrives_s + return_s,
-                max(0.0, load.edge_s - load.own_edge_s),
-            )
-            estimate.surplus_s = compute_surplus_s(
-                load.edge_s - arrives_s, edge.expected_s, edge.busy_s
-            )
+            last, there_s, backlog_s, own_s = edge, arrives_s, load.edge_s, load.own_edge_s
         else:
-            last_server = (
-                cloud.load_s,
-                cloud.busy_s,
-                at_cloud_s + return_s,
-                max(0.0, load.cloud_s - load.own_cloud_s),
-            )
-            estimate.surplus_s = compute_surplus_s(
-                load.cloud_s - at_cloud_s, cloud.expected_s, cloud.busy_s
-            )
-        downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, response_s, response_s)
-        estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
-        estimate.window_share = compute_window_share(*last_server, up.num_others)
+            last, there_s, backlog_s, own_s = cloud, at_cloud_s, load.cloud_s, load.own_cloud_s
+        return_s = response_s + link_estimate.estimate_extra_delay_s(link)
+        others_s = max(0.0, backlog_s - own_s)
+        estimate.window_share = compute_window_share(
+            last.load_s, last.busy_s, there_s + return_s, others_s, up.num_others
+        )
         estimate.link_share = compute_window_share(response_s, return_s, computed_s, 0.0, 0)
-        return estimate
+        estimate.surplus_s = max(
+            compute_surplus_s(backlog_s - there_s, last.expected_s, last.busy_s),
+            compute_surplus_s(load.downlink_s - computed_s, response_s, response_s),
+        )
+
+    def _estimate_wan_s(self, attempt: Attempt, up: Connection) -> tuple[float, float]:
+        """The round trip between edge and cloud, without and with the time to send the tensors.
+
+        Their size is stored in the estimate.
+        """
+        estimate = attempt.estimate
+        has_wan = attempt.plan.top > self._tier + 1 and not up.leads_to_cloud
+        if not has_wan:
+            estimate.wan_bytes = 0
+            return 0.0, 0.0
+
+        decision = attempt.plan.decision
+        estimate.wan_bytes = self.sizes.estimate_bytes(attempt.request, decision, decision.cuts[1])
+        if not up.links:  # the edge has not reported its link yet
+            return 0.0, 0.0
+
+        wan = up.links[0]
+        delays_s = 2 * wan.delay_s
+        sending_s = estimate.wan_bytes / max(wan.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+        return delays_s, delays_s + sending_s
 
     def _estimate_own_stages_s(self, attempt: Attempt, ahead: WorkAhead, at_s: float) -> float:
         """The time until this node has computed its stages.
@@ -192,6 +209,7 @@ class Estimator:
         return scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
 
     def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
+        """An attempt's compute time on one tier, from the speed that the server reports."""
         server = up.servers.get(TIERS[tier])
         if server is None:
             return NO_WORK
@@ -204,9 +222,13 @@ class Estimator:
             work_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
 
         recent_s = work_s * self._slowdowns.get(server.tier, 1.0) * capacity.slowdown
-        expected_s = recent_s or work_s * (speed.slowdown if speed else 1.0)
+        expected_s = recent_s
+        if not recent_s:  # no recent computation has been measured
+            expected_s = work_s * (1.0 if speed is None else speed.slowdown)
+
         # A request with an SLO need not gamble on a stale measurement, because it is also computed
         # if it is late.
-        least_s = expected_s if request.due_at_s < request.expires_at_s else recent_s
+        has_slo = request.due_at_s < request.expires_at_s
+        least_s = expected_s if has_slo else recent_s
         busy_s = expected_s * capacity.busy_factor
         return ServerWork(expected_s, least_s, busy_s, busy_s / capacity.num_slots)

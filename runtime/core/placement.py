@@ -9,26 +9,29 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY
 def describe_placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
     """The tiers that run stages, like `device+edge`.
 
-    `exit_ends`: number of stages up to each exit of the model.
+    Args:
+        decision: The decision to describe.
+        exit_ends: The number of stages up to each exit of the model.
     """
-    p, q = decision.cuts
-    bounds = (0, p, q, exit_ends[decision.exit])
-    return "+".join(
-        tier for tier, start, stop in zip(TIERS, bounds, bounds[1:], strict=False) if stop > start
-    )
+    bounds = (0, *decision.cuts, exit_ends[decision.exit])
+    stages = zip(TIERS, bounds, bounds[1:], strict=False)
+    return "+".join(tier for tier, start, stop in stages if stop > start)
 
 
 def describe_choice(decision: Decision, tiers: str) -> str:
-    """What the device sends, and where to: `webp1 to edge`, or `input to cloud` for the input as it
-    is.
+    """What the device sends, and where to, like `webp1 to edge`.
 
-    It is `device only` if the device sends nothing, and `inner cut` if it computes a part of the
-    network.
-    `tiers`: the tiers that run stages, like `device+edge`.
+    The input as it is gives `input to edge` or `input to cloud`. The text is `device only` if the
+    device sends nothing, and `inner cut` if it computes a part of the network.
+
+    Args:
+        decision: The decision to describe.
+        tiers: The tiers that run stages, like `device+edge`.
     """
     first = tiers.partition("+")[0]
     if first != "device":
-        return f"{'input' if decision.codec == IDENTITY else decision.codec} to {first}"
+        sent = "input" if decision.codec == IDENTITY else decision.codec
+        return f"{sent} to {first}"
     if tiers == first:
         return "device only"
     return "inner cut"

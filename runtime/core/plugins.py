@@ -1,9 +1,7 @@
 """The two interfaces by which features plug into a node.
 
-The core imports no feature; build.py passes them in.
-
-A feature overrides the methods that it needs, and may be both an extension and a hook. Like the
-core, it does no I/O.
+The core imports no feature; runtime/node/build.py passes them in. A feature overrides the methods
+that it needs, and may be both an extension and a hook. Like the core, it does no I/O.
 """
 
 from __future__ import annotations
@@ -23,13 +21,11 @@ AnyRequest = TypeVar("AnyRequest", bound=Request, contravariant=True)  # noqa: P
 
 
 class EpisodeBegan(msgspec.Struct, frozen=True):
-    """A client has started an episode.
-
-    `is_reset`: no other client is present, so shared state starts anew too.
-    """
+    """A client has started an episode."""
 
     client: int
     is_reset: bool
+    """Whether no other client is present, so that shared state starts anew too."""
 
 
 class Faulted(msgspec.Struct, frozen=True):
@@ -50,7 +46,8 @@ Notice = Event | EpisodeBegan | Faulted | RestChanged
 
 class Extension:
     """A feature with messages, timers or status of its own, such as training.
-    runtime/core/permissions.py says who may send what.
+
+    runtime/core/permissions.py says who may send which messages.
     """
 
     handles: Collection[type] = ()
@@ -71,8 +68,9 @@ class Extension:
 
 
 class RequestHook(Generic[AnyRequest]):
-    """A feature that may answer a request before it is computed, and sees how it ends, such as a
-    cache.
+    """A feature that follows each request, such as a cache.
+
+    It may answer a request before that is computed, and it sees how the request ends.
     """
 
     def prepare(self, request: AnyRequest, inspection: Inspect) -> Inspect:
@@ -89,12 +87,12 @@ class RequestHook(Generic[AnyRequest]):
         return None
 
     def on_end(self, request: AnyRequest, computed: Attempt | None, at_s: float) -> None:
-        """See a request that has ended. `computed`: the attempt whose response it got, if any."""
+        """See a request that has ended, and the attempt that `computed` its response, if any."""
 
     def on_outcome(self, caller: KnownClient, outcome: Outcome, request: AnyRequest | None) -> None:
         """On a device, see the outcome that a client gets.
 
-        `request`: None if it was refused on arrival.
+        The request is None if it was refused on arrival.
         """
 
 

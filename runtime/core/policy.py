@@ -1,9 +1,8 @@
-"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py
-implements them.
+"""The interfaces of the policies in a device's own process.
 
-A `DevicePolicy` decides the requests for one model. Its `Fallback` is a rule that decides when the
-policy gives no decision. A `PolicyStore` makes a DevicePolicy from the files of a release. A bundle
-is a learned policy as files.
+A `DevicePolicy` decides the requests for one model. Its `Fallback` is a heuristic that decides when
+the policy gives no decision. A `PolicyStore` makes a DevicePolicy from the files of a release. A
+bundle is a learned policy as files. drlctl/policy/device_policy.py implements these interfaces.
 
 A cost model predicts the time and energy of decisions. Drift means that measurements are far from
 these predictions. An `Allowance` says which lossy choices, those that can change a response, the
@@ -55,7 +54,7 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """Which lossy choices policies, the fallback and hedging may use."""
     goals: DeviceGoals = DeviceGoals()
     timeout_s: float = 0.0
-    """Time after which those requests fail that have `deadline_s` as their SLO."""
+    """The timeout of the requests that have `deadline_s` as their SLO."""
     tenant_similarities: dict[str, float] = {}
     """The privacy limit of each tenant. That of "" applies to all other requests."""
     has_private_data: bool = False
@@ -73,10 +72,8 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""
-        return min(
-            self.max_similarity,
-            self.tenant_similarities.get(tenant, self.tenant_similarities.get("", 1.0)),
-        )
+        of_others = self.tenant_similarities.get("", 1.0)
+        return min(self.max_similarity, self.tenant_similarities.get(tenant, of_others))
 
 
 DEFAULT_LIMITS = RequestLimits()
@@ -91,7 +88,8 @@ class _OldCascade(msgspec.Struct):
 def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     """The limits in a JSON document.
 
-    If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading.
+    If it is unreadable, this fails closed: the `known` limits apply, but with exact responses only
+    and no offloading.
     """
     try:
         limits = msgspec.json.decode(data, type=RequestLimits)
@@ -110,33 +108,31 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
         return limits
     old = limits.allowance
     targeted = (*old.techniques, CONFIDENT_EXITS) if old.confident_exits else old.techniques
-    return replace(
-        limits,
-        allowance=Allowance(
-            degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT
-        ),
+    allowance = Allowance(
+        degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT
     )
+    return replace(limits, allowance=allowance)
 
 
 class Fallback(Protocol):
-    """A rule that decides when no policy does."""
+    """A heuristic that decides when no policy does."""
 
     def __call__(self, observation: Observation) -> Decision:
         """Decide one request."""
 
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
-        """Use the speeds of these nodes for predictions, if the rule's cost model supports that.
+        """Predict with the speeds of these nodes, if the cost model supports that.
 
-        Fast if they have not changed.
+        It is fast if they have not changed.
         """
 
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """How far the rule's predictions have lately been off."""
+        """How far the heuristic's predictions have lately been off."""
 
 
 class OwnDecision(NamedTuple):
-    """The response of a device's policy."""
+    """What a device's policy has decided, why, and how long that took."""
 
     decision: Decision | None
     """None if the fallback must decide."""
@@ -149,14 +145,14 @@ class DevicePolicy(Protocol):
 
     digest: str
     decisions: tuple[Decision, ...]
-    """The policy's action set of decisions, including lossy ones that are not allowed now."""
+    """The policy's action set, including lossy decisions that are not allowed now."""
 
     def keep_to(
         self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()
     ) -> None:
-        """Restrict the policy to the decisions that the allowance permits, and assume these rates.
+        """Restrict the policy to the decisions that the allowance permits.
 
-        Fast if neither has changed.
+        It also assumes that cascades escalate at these `rates`. It is fast if nothing has changed.
         """
 
     @property
@@ -165,7 +161,7 @@ class DevicePolicy(Protocol):
 
     @property
     def fallback(self) -> Fallback:
-        """The fallback: the queue-price rule, with the policy's cost model."""
+        """The fallback: the queue-price heuristic, with the policy's cost model."""
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
@@ -186,15 +182,21 @@ class PolicyStore(Protocol):
         files: Sequence[bytes],
         manifest: Manifest,
         max_drift: float,
+        *,
         allowance: Allowance,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
         """Make a released policy ready.
 
-        Raises DrlctlError unless it is intact, allowed on this device, and made for this model.
+        Args:
+            policy_spec: The heuristic, class or agent that decides; empty for a bundle.
+            files: The policy's files from the release.
+            manifest: The model for which it decides.
+            max_drift: The factor between measured and expected times from which the queue-price
+                heuristic decides in place of a bundle.
+            allowance: The lossy choices that the owner permits.
+            measured_power: If given, it replaces the power of computing in the policy's cost model.
 
-        `policy_spec`: the rule, class or agent that decides; empty for the bundle in `files`.
-        `max_drift`: the factor between measured and expected times from which the queue price
-        decides in place of a bundle.
-        `measured_power`: if given, it replaces the power of computing in the policy's cost model.
+        Raises:
+            DrlctlError: The policy is damaged, not allowed on this device, or for another model.
         """

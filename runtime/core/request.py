@@ -18,7 +18,11 @@ from drlctl.runtime.messages.common import OmittedOutputs, Reused, WantsObjects
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 PATIENT_FACTOR = 2.0
-"""A request counts as patient beside one that had less than its time divided by this."""
+"""A request may overtake another whose deadline is more than this many times as long.
+
+Near 1, requests with almost equal deadlines would overtake each other. With a much larger factor,
+urgent requests would wait behind patient ones.
+"""
 LONGEST_S = 1e9
 """Longer deadlines are cut to this, so that sums of times stay finite."""
 
@@ -49,7 +53,7 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     hosted: HostedModel
     payload: Payload
     stage: int = 0
-    """The cut whose tensors are in `payload`."""
+    """The partition point whose tensors are in `payload`."""
     input_bytes: int = 0
     is_file: bool = False
     """Whether `payload` is an image file, which the node with the first stage decodes."""
@@ -90,16 +94,11 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     """The attempts that have started. A server makes only one."""
 
     def overtakes(self, other: Request) -> bool:
-        """Whether it is so much more urgent than another request of its tenant that it need not
-        wait for that one.
-        """
-        is_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s and not self.is_late
-        return (
-            is_urgent
-            and self.tenant == other.tenant
-            and self.member == other.member
-            and not other.keeps_place
-        )
+        """Whether it is so much more urgent than another request that it need not wait for it."""
+        is_more_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s
+        if not is_more_urgent or self.is_late or other.keeps_place:
+            return False
+        return self.tenant == other.tenant and self.member == other.member
 
     @property
     def has_failed_on_device(self) -> bool:
@@ -111,12 +110,13 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
 
     @property
     def has_typical_input(self) -> bool:
-        """Whether the input is an image file or has the model's usual shapes, for which sketches
-        and thumbnails are calibrated.
+        """Whether the input is an image file, or has the model's usual shapes.
+
+        Sketches and thumbnails are calibrated for such inputs.
         """
-        return self.is_file or (
-            self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs
-        )
+        if self.is_file:
+            return True
+        return self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs
 
 
 class Attempt(msgspec.Struct, eq=False):
@@ -131,7 +131,7 @@ class Attempt(msgspec.Struct, eq=False):
     """
     state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
     end: Response | Failed | None = None
-    """None until it has ended, and if it was cancelled."""
+    """Its result. None until it has ended, and if it was cancelled."""
     estimate: Estimate = msgspec.field(default_factory=Estimate)
     is_first_step: bool = False
     """Whether it is the cheap step of a cascade."""

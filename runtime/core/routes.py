@@ -1,13 +1,12 @@
-"""Routes: the ways that a request can take from its node, how long they take, and the rules that
-choose one.
+"""The routes that a request can take from its device, and the rules that choose one.
 
-    device --- uplink --- edge --- wan --- cloud        one route for each edge that the device reaches
-    device --- cloud_uplink --------------- cloud        and perhaps a direct one
+    device --- uplink --- edge --- wan --- cloud     one route for each edge that the device reaches
+    device --- cloud_uplink -------------- cloud     and perhaps a direct one
 
 A route has one or two legs, each a link with the server at its end. A device chooses the route
-first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works
-with any number of edges, and an edge that joins needs no training. On the direct route, the policy
-sees the cloud as the edge, with nothing above it.
+first. Its policy then sees that route, and decides the variant, the exit and the partition points.
+So every policy works with any number of edges, and an edge that joins needs no training. On the
+direct route, the policy sees the cloud as the edge, with nothing upstream of it.
 
 A device with several routes calls `score` for each usable one, takes the lowest, and calls
 `note_choice` (runtime/core/device/routes.py). `note_request` keeps the averages of the offloaded
@@ -33,18 +32,34 @@ Routing = Literal["home", "round-robin", "least-outstanding", "two-choices", "c3
 ROUTINGS: tuple[Routing, ...] = get_args(Routing)
 HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTINGS))
 SMOOTHING = 0.1
-"""Weight of the latest request in a moving average."""
-OTHERS_FACTOR, OWN_FACTOR, DISTRUST, SPREAD = 0.3, 2.0, 10.0, 8.0
-"""Constants of the rule `price`, from simulated fleets of 4 to 64 devices.
+"""The weight of the latest request in a moving average, which so covers about ten requests.
 
-Other values near them changed the cost by less than 2 %.
-
-The first two weigh the delay that a request causes to other devices' jobs and to the device's own.
-DISTRUST shrinks a reported backlog as `Router.crowd` grows. SPREAD scales the random term.
+With a much larger weight one odd request would change the route, and with a much smaller one the
+router would be slow to follow the policy.
 """
+
+# The next four constants of the rule `price` come from simulated fleets of 4 to 64 devices. Other
+# values near them changed the cost by less than 2 %.
+OTHERS_FACTOR = 0.3
+"""The weight of the delay that a request causes to the jobs of other devices."""
+OWN_FACTOR = 2.0
+"""The weight of the delay that it causes to the device's own jobs."""
+DISTRUST = 10.0
+"""How fast a reported backlog loses weight as `Router.crowd` grows.
+
+At 0, all devices would rush to the edge that has last reported the shortest queue.
+"""
+SPREAD = 8.0
+"""The scale of the random term, in compute times of a usual request.
+
+It spreads a crowd over the edges. A much larger one would drown the differences between routes.
+"""
+
 MOST_CLOUD_SHARE = 0.5
-"""Cap on the cloud's weight in a route's price, so that a device that has used only the cloud still
-finds a good edge again.
+"""The cap on the cloud's weight in a route's price.
+
+The edge always counts for at least half, so that a device that has used only the cloud still finds
+a good edge again.
 """
 
 
@@ -92,9 +107,7 @@ class UsualRequest:
 
     uplink_bytes: float
     edge_s: float
-    """Mean seconds of computation on the usual edge machine, over the requests that the edge
-    computes.
-    """
+    """The mean compute time on the usual edge machine, over the requests that use an edge."""
     wan_bytes: float = 0.0
     """Mean bytes sent to the cloud, over the requests that the cloud computes."""
     cloud_s: float = 0.0
@@ -121,19 +134,16 @@ class Router:
 
 def make_leg(link: LinkView, backlog_s: float, time_factor: float) -> Leg:
     """A leg from the view of its link."""
-    queue_s = (
-        link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S) + link.overdue_s
-    )
+    sending_s = link.outstanding_bytes / max(link.rate_bytes_per_s, FLOOR_BYTES_PER_S)
+    queue_s = sending_s + link.overdue_s
     return Leg(queue_s, link.rate_bytes_per_s, link.delay_s, backlog_s, time_factor)
 
 
 def estimate_finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float) -> float:
-    """Seconds from now until a leg's server has computed work that is ready for its link in
-    `start_s`.
+    """Seconds from now until a leg's server has computed work that can be sent in `start_s`.
 
-    The way back takes `delay_s` more.
-
-    envs/cost/predictor.py computes the same for many decisions at once.
+    The way back takes `delay_s` more. envs/cost/predictor.py computes the same for many decisions
+    at once.
     """
     sent_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S)
     return estimate_done_s(sent_s + leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
@@ -164,7 +174,7 @@ def note_request(
 
 
 def note_choice(router: Router, route: Route) -> None:
-    """The rule has chosen this route."""
+    """Count a turn of the router, in which it has chosen this route."""
     router.turn += 1
     router.crowd += SMOOTHING * (route.edge_jobs - router.crowd)
 
@@ -177,10 +187,9 @@ def _smooth(mean: float, value: float) -> float:
 
 
 def score(router: Router, route: Route, index: int, num_routes: int) -> float:
-    """A route's score.
+    """The score of the route at `index` among the `num_routes` usable ones.
 
-    The rule takes the lowest, and the first of equal ones. `index`: its place among the
-    `num_routes` usable routes.
+    The device takes the route with the lowest score, and the first of equal ones.
     """
     # Below 1, and lowest for the route that has been unused for longest.
     recency = route.last_turn / (router.turn + 1)
@@ -220,8 +229,7 @@ def _score_c3_s(router: Router, route: Route) -> float:
 
 
 def _score_price_s(router: Router, route: Route, index: int) -> float:
-    """The time of a usual request, plus the delay that it causes other jobs on the edge, plus a
-    random term.
+    """The time of a usual request, plus the delay that it causes other jobs, plus a random term.
 
     Devices that act on the same old reports rush to the same edge. So the more others there are,
     the less a reported backlog counts, and the more the choice is random, weighted by capacity.
@@ -232,31 +240,24 @@ def _score_price_s(router: Router, route: Route, index: int) -> float:
     arrives_s = estimate_finish_s(edge, 0.0, usual.uplink_bytes, 0.0)
     work_s = usual.edge_s * edge.time_factor
     wait_s = max(0.0, edge.backlog_s - arrives_s) / (1 + DISTRUST * router.crowd)
-    imposed_s = (
-        work_s / route.cores * (OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own)
-    )
+    weighted_jobs = OTHERS_FACTOR * route.edge_jobs + OWN_FACTOR * route.num_own
+    imposed_s = work_s / route.cores * weighted_jobs
     on_edge_s = arrives_s + wait_s + work_s + imposed_s
 
     # An edge that does not reach the cloud gets twice its own time for the requests that would go
     # there.
     in_cloud_s = on_edge_s if route.is_direct else 2 * on_edge_s
     if route.reaches_cloud:
-        in_cloud_s = (
-            estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s)
-            + route.cloud.delay_s
-        )
+        finish_s = estimate_finish_s(route.cloud, arrives_s, usual.wan_bytes, usual.cloud_s)
+        in_cloud_s = finish_s + route.cloud.delay_s
 
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
+    mean_s = (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s
+
     # Gumbel's trick: the route with the lowest log(-log(chance)) - log(weight) is drawn with a
     # probability in proportion to its weight.
     chance = max(hash_to_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
-    random_term = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(
-        route.cores / edge.time_factor
-    )
+    log_weight = (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)
+    random_term = math.log(-math.log(chance)) - log_weight
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
-    return (
-        (1 - cloud_share) * on_edge_s
-        + cloud_share * in_cloud_s
-        + edge.delay_s
-        + spread_s * random_term
-    )
+    return mean_s + spread_s * random_term

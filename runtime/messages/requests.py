@@ -29,16 +29,18 @@ from drlctl.runtime.messages.common import (
 from drlctl.runtime.messages.telemetry import CapacityReport
 
 MAX_LABEL_CHARS = 1000
+"""The longest label that a client may send. It is ample for a class name, and bounds a Submit."""
 
 
 class Decision(Tagged, kw_only=True, omit_defaults=True):
-    """Where and how one request runs: stages [0,p) on the device, [p,q) on the edge, [q,end) in the
-    cloud.
+    """Where and how one request runs.
 
-    `cuts` has the partition points (p, q) with 0 <= p <= q <= end, `end` being the number of stages
-    that `exit` needs.
-    Raises InvalidDecision for impossible partition points. `Manifest.check` checks the decision
-    against a model.
+    `cuts` has the partition points (p, q), with 0 <= p <= q <= end, where `end` is the number of
+    stages that `exit` needs. Stages [0, p) run on the device, [p, q) on the edge, and [q, end) in
+    the cloud.
+
+    Impossible partition points raise InvalidDecision. `Manifest.check` checks a decision against a
+    model.
     """
 
     model: str
@@ -47,23 +49,28 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     exit: int
     """Index of the exit; the last one is that of the full model."""
     early_exit: bool = False
-    """Stop at the first exit up to `exit` whose normalised entropy is below the variant's
-    calibrated threshold.
+    """Whether to stop at the first confident exit up to `exit`.
+
+    An exit is confident if its normalised entropy is below the variant's calibrated threshold.
     """
     codec: str = "identity"
     """Codec of the tensors on the links (runtime/transport/codecs)."""
     tau: int | None = None
-    """Aggregation frequency (local steps per round) of a training job that runs alongside
-    inference; None: no change.
+    """The aggregation frequency (local steps per round) of a training job beside the inference.
+
+    None leaves it as it is.
     """
     route: str = ""
-    """Name of the server to which the request goes first; empty: the one that the device has
-    chosen, which is in the observation. If that server is lost, the request may take another route.
+    """The name of the server to which the request goes first.
+
+    Empty stands for the one that the device has chosen, which is in the observation. If that server
+    is lost, the request may take another route.
     """
     first: tuple[str, int] | None = None
-    """Makes it a cascade: the device first computes this variant up to this exit, and answers if
-    its risk of disagreeing with the full model is low enough. Otherwise the request escalates to
-    the other fields, which must be exact.
+    """The variant and the exit of a cheap first step, which make the decision a cascade.
+
+    The device computes that step, and answers if its risk of disagreeing with the full model is low
+    enough. Otherwise the request escalates to the other fields, which must be exact.
     """
 
     def __post_init__(self) -> None:
@@ -72,10 +79,8 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
             raise InvalidDecision(f"partition points must satisfy 0 <= p <= q, got p={p}, q={q}")
         if self.exit < 0:
             raise InvalidDecision(f"exit must be >= 0, got {self.exit}")
-        if (
-            max(len(self.model), len(self.variant), len(self.codec), len(self.route))
-            > MAX_NAME_CHARS
-        ):
+        num_chars = max(len(self.model), len(self.variant), len(self.codec), len(self.route))
+        if num_chars > MAX_NAME_CHARS:
             raise InvalidDecision(
                 f"model, variant, codec and route names are at most {MAX_NAME_CHARS} characters"
                 " long"
@@ -95,11 +100,10 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
         return replace(self, tau=None, route="")
 
     def label(self) -> str:
-        """Short text such as `int8 x1 d2-e5`.
+        """A short text such as `int8 x1 d2-e5`: the variant, the exit and the partition points.
 
-        `x<1`: may stop before exit 1. A codec other than identity comes last.
-
-        A cascade begins with its first step: `int8 x0 then fp32 x1 d0-e5`.
+        `x<1` means that it may stop before exit 1. A codec other than identity comes last. A
+        cascade begins with its first step: `int8 x0 then fp32 x1 d0-e5`.
         """
         p, q = self.cuts
         early = "<" if self.early_exit else ""
@@ -119,37 +123,40 @@ class Submit(Tagged, kw_only=True):
     waited_s: float = 0.0
     """Time since the intended arrival, for open-loop clients that are late."""
     tenant: str = ""
-    """Tenant that the request is accounted to (runtime/inference/tenancy.py); empty: the nodes'
-    first tenant.
+    """The tenant that the request is accounted to (runtime/inference/tenancy.py).
+
+    Empty stands for the nodes' first tenant.
     """
     stream: str = ""
     """Name of the camera or other stream whose next frame this input is; empty: none."""
     fresh: bool = False
     """Always compute the response: no node uses or fills a cache or filter for this request."""
     max_similarity: Fraction = 1.0
-    """Largest structural similarity (SSIM) between the image and what can be rebuilt of it from the
-    data that leave the device.
+    """The privacy limit, as a structural similarity (SSIM).
+
+    It limits how similar to the image a reconstruction from the data that leave the device may be.
     """
     with_output: bool = False
-    """Send the exit's output (a generator's image, a classifier's logits) as a tensor behind the
-    Outcome.
+    """Whether the exit's output follows the Outcome as a tensor.
+
+    That is a classifier's logits, for example, or a generator's image.
     """
     version: Version = ""
-    """Version of the model for which the client prepares the input and reads the response; empty:
-    any.
+    """The version of the model for which the client prepares the input and reads the response.
 
-    A device without it refuses.
+    A device without that version refuses the request. Empty stands for any version.
     """
     frame_at_s: NotNegative | None = None
     """Time of the frame in its stream, for the frame filter; None: the time of its arrival."""
     label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
-    """Name of the right class, if the client knows it.
+    """Name of the correct class, if the client knows it.
 
-    The device only compares the response with it, and sends it nowhere.
+    The device only compares the prediction with it, and sends it nowhere.
     """
     wants_objects: WantsObjects = False
-    """For one image and a detector: the output is float32 [N, 6], the objects of `find_objects`, in
-    place of the network's tensors.
+    """Whether to return a detector's objects in one image, in place of the network's tensors.
+
+    The output is then float32 [N, 6], as from `find_objects`.
     """
     grace_s: NotNegative = 0.0
     """Time from the deadline to the timeout. 0 makes the deadline hard.
@@ -157,8 +164,9 @@ class Submit(Tagged, kw_only=True):
     Otherwise it is an SLO, and a later response has status `late`.
     """
     is_second_choice: bool = False
-    """Whether the input did not fit the version that the device had asked for, so that `version` is
-    another one.
+    """Whether the input did not fit the version that the device had asked for.
+
+    `version` is then another one.
     """
     exact: bool = False
     """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
@@ -173,7 +181,9 @@ class Submit(Tagged, kw_only=True):
             and 0.0 <= self.grace_s < INF
         ):
             check_not_negative(self, "deadline_s", "waited_s", "grace_s")
-        if (num_chars := max(len(self.tenant), len(self.stream))) > MAX_NAME_CHARS:
+
+        num_chars = max(len(self.tenant), len(self.stream))
+        if num_chars > MAX_NAME_CHARS:
             raise ValueError(
                 f"the name of a tenant or stream must have at most {MAX_NAME_CHARS} characters, got"
                 f" {num_chars}"
@@ -204,7 +214,7 @@ class Decided(Tagged, kw_only=True):
 
 
 class Refused(Tagged, kw_only=True):
-    """The response to a message that its receiver does not accept."""
+    """The reply to a message that its receiver does not accept."""
 
     request_id: int
     message: str
@@ -213,16 +223,14 @@ class Refused(Tagged, kw_only=True):
 class Work(Tagged, kw_only=True, omit_defaults=True):
     """A node to the upstream node: continue this request at `stage`.
 
-    The tensors of that cut follow.
+    The tensors at that partition point follow.
     """
 
     request_id: RequestId
     decision: Decision
     stage: int
     budget_s: NotNegative
-    """Time from the arrival of this message until the response must leave, so that it meets the
-    request's deadline.
-    """
+    """The time from this message's arrival until the response must leave to be on time."""
     tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
@@ -230,8 +238,7 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     client: int = 0
     """The sender's number of the client whose request it is.
 
-    Sender, client and request id together identify a request; answers
-    repeat the last two.
+    Sender, client and request id together identify a request. Replies repeat the last two.
     """
     version: Version = ""
     """The sender's version of the model.
@@ -241,7 +248,7 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     attempt: int = 0
     """How often the sender has given up on work with this id.
 
-    Answers repeat it, so that a late response matches no later request.
+    Replies repeat it, so that a late one matches no later request.
     """
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its tensors.
@@ -269,12 +276,14 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     It is 0 if it is unknown.
     """
     member: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
-    """From an edge to its cloud: the device that the edge has authenticated, for a fair share there
-    too.
+    """From an edge to its cloud: the device that the edge has authenticated.
+
+    With it, each device gets a fair share of the cloud too.
     """
     due_at_s: Finite | None = None
     """The end of the budget on the receiver's clock, which the sender knows from receipts.
-    It replaces `budget_s`, because it stays right however long this message takes.
+
+    It replaces `budget_s`, because it stays correct however long this message takes.
     """
     omitted: OmittedOutputs = ()
     """As in Submit."""
@@ -302,9 +311,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
     slowdown: NotNegative = msgspec.field(name="pace")
     """As in NodeTelemetry, like the two fields before it."""
     arrivals: tuple[tuple[int, NotNegative], ...] = ()
-    """For each Work since the last receipt: the sender's local id of it, and how long ago it
-    arrived.
-    """
+    """For each Work since the last receipt: the sender's local id, and the time since it came."""
     capacities: dict[Version, CapacityReport] = {}
 
 
@@ -339,9 +346,9 @@ class Result(Tagged, kw_only=True, omit_defaults=True):
     reused: Reused = "no"
     reused_at: Tier | None = None
     client: int = 0
-    """The client number of the Work that this responses."""
+    """The client number of the Work that this answers."""
     attempt: int = 0
-    """The attempt number of the Work that this responses."""
+    """The attempt number of the Work that this answers."""
     receipt: Receipt | None = None
 
 
@@ -352,9 +359,9 @@ class Failure(Tagged, kw_only=True, omit_defaults=True):
     status: Status
     message: str
     client: int = 0
-    """The client number of the Work that this responses."""
+    """The client number of the Work that this answers."""
     attempt: int = 0
-    """The attempt number of the Work that this responses."""
+    """The attempt number of the Work that this answers."""
     receipt: Receipt | None = None
 
 
@@ -376,8 +383,10 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     codec_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
     """Decoding received tensors and encoding sent ones, per tier."""
     serialise_s: tuple[float, float, float] = (0.0, 0.0, 0.0)
-    """Handling messages: from the end of the computation until the link has the message, and
-    handling the response, per tier.
+    """Handling messages, per tier.
+
+    That is the time from the end of the computation until the link has the message, and the time
+    for handling the response.
     """
     transfer_s: tuple[float, float] = (0.0, 0.0)
     """On the uplink and on the wan, in both directions, waiting for the link included."""
@@ -432,8 +441,9 @@ class Outcome(Tagged, kw_only=True):
     down_bytes: tuple[int, int] = (0, 0)
     """Bytes sent down over the uplink and over the wan, headers included."""
     leakage: float = 0.0
-    """Privacy leakage of the data that left the device: 1 for the raw input, 0 for nothing, else as
-    profiled.
+    """The privacy leakage of the data that left the device.
+
+    It is 1 for the raw input and 0 for nothing. Other data have the value from the profile.
     """
     memory_bytes: tuple[int, int, int] = (0, 0, 0)
     """Latest reported peak resident set size per tier."""
@@ -444,12 +454,9 @@ class Outcome(Tagged, kw_only=True):
     tenant: str = ""
     """The tenant that the request named; empty: the nodes' first tenant."""
     batch: tuple[int, int, int] = (0, 0, 0)
-    """Size of the batch that the request was computed in, per tier; 0 where nothing was computed.
-    """
+    """The size of the request's batch on each tier; 0 where nothing was computed."""
     first_decision: Decision | None = None
-    """The decision that `decision` replaced, because an upstream node was lost or its response was
-    overdue.
-    """
+    """The decision that `decision` replaced, because its server was lost or overdue."""
     next_version: Version = ""
     """The version of the model for the client's next request.
 
@@ -462,9 +469,8 @@ class Outcome(Tagged, kw_only=True):
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
     losses: str = ""
-    """The lossy techniques that produced the response, such as "int8, exit 0", "int8, cascade" or
-    "cache-similar".
+    """The lossy techniques that produced the response; empty if it is exact.
 
-    It is empty if it is exact.
-    In a cascade, `decision` is the step that has answered.
+    Examples are "int8, exit 0", "int8, cascade" and "cache-similar". In a cascade, `decision` is
+    the step that has answered.
     """
