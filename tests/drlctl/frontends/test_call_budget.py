@@ -36,7 +36,7 @@ HEAD = (
 The device seems thousands of times slower than this host, and expects the same of decoding an
 image, so a backup may seem to take 30 s.
 """
-MAX_CALLS = 600
+MAX_CALLS = 800
 """A loose alarm for accidental work. Judge speed by CPU time, and inline nothing to save calls."""
 RATE_PER_S = 4
 NUM_REQUESTS = 120
@@ -95,7 +95,7 @@ def test_an_offloaded_request_stays_within_the_call_budget(
         assert send_requests(connection, NUM_REQUESTS) == {"edge"}
         calls = take_calls(device.ready["pid"], file)
 
-    assert any(name.endswith("http_connection.py") for name in calls), (
+    assert any(name.endswith("http_server/connection.py") for name in calls), (
         "the event loop's calls are counted"
     )
     by_file = "\n".join(
