@@ -1,5 +1,4 @@
-"""Admission control: the rule by which nodes refuse requests that they do not expect to be answered
-in time.
+"""Admission control: the rule by which nodes refuse requests that are unlikely to be on time.
 
     slack    time until the deadline, minus the least time that the request needs: computations,
              links there and back
@@ -23,58 +22,67 @@ from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.inference.tenancy import Refusal
 
 USABLE_SLACK = 0.9
-"""Part of its slack that a request may wait.
+"""The share of its slack for which a request may wait.
 
-The rest is for durations that are longer than expected.
+The rest is a reserve for durations that are longer than expected. At 1, many admitted requests
+would be late in overload. A much smaller share would refuse requests that could be on time.
 """
 CURRENT_S = 1.0
 """Measured durations older than this are no reason to refuse a request.
 
-So a node that refuses everything tries again.
+So a node that refuses everything tries again. With a much longer time it would stay unused after it
+has recovered. With a much shorter one, measurements would expire between two requests.
 """
 SMOOTHING = 0.2
-"""Weight of the latest computation in the slowdown."""
+"""The weight of the latest computation in the measured slowdown.
+
+The average spans about five computations. A much larger weight would pass their noise on to
+refusals, and a much smaller one would be slow to show that the host has become busy.
+"""
 STALL_S = 0.05
 """A delay up to this long counts as a stall of the host, and not as a sign that the host is slow.
+
+With a much shorter time, any hiccup during a short job would inflate the expected waits. With a
+much longer one, a host that has really become slow would be noticed late.
 """
 ROUNDING_S = 1e-9
-"""Differences up to this are rounding errors."""
+"""Differences up to this are rounding errors. It is far below any real duration."""
 
 Seconds = TypeVar("Seconds", float, np.ndarray)
 
 
 def compute_max_wait_s(slack_s: Seconds) -> Seconds:
-    """The longest time for which a request with this slack may wait; negative if it cannot be on
-    time.
-    """
+    """The longest wait of a request with this slack; negative if it cannot be on time."""
     return USABLE_SLACK * slack_s + ROUNDING_S
 
 
 def fits_queue(estimate: Estimate, due_at_s: float, at_s: float) -> bool:
-    """Whether the rule admits an attempt that ends on this node, even with its expected duration in
-    place of its least one.
+    """Whether the rule admits an attempt that ends on this node.
+
+    This test is stricter than the rule, because it uses the expected duration in place of the least
+    one.
     """
-    return estimate.expected_at_s - estimate.local_s - at_s <= compute_max_wait_s(
-        due_at_s - estimate.local_s - at_s
-    )
+    wait_s = estimate.expected_at_s - estimate.local_s - at_s
+    slack_s = due_at_s - estimate.local_s - at_s
+    return wait_s <= compute_max_wait_s(slack_s)
 
 
 def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:
-    """Refuse a request that would wait `wait_s` and then need `needed_s`, if its deadline is in
-    `left_s`.
+    """Apply the rule to a request.
 
-    None if it may wait.
+    Args:
+        wait_s: How long it would wait.
+        needed_s: The least time that it needs after that.
+        left_s: The time until its deadline.
+
+    Returns:
+        The refusal; None if it may wait.
     """
     if wait_s <= compute_max_wait_s(left_s - needed_s):
         return None
     if needed_s > left_s:
-        return Refusal(
-            reason="deadline",
-            message=(
-                f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g}"
-                " s"
-            ),
-        )
+        text = f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g} s"
+        return Refusal(reason="deadline", message=text)
 
     text = (
         f"the request would wait {wait_s:.3g} s and then need {needed_s:.3g} s, too long for a"
@@ -84,19 +92,23 @@ def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | N
 
 
 class SlowdownEstimate:
-    """The duration of a node's computations relative to their expected duration: a smoothed
-    average.
+    """The measured slowdown: a moving average of actual durations divided by expected ones.
 
     Expected durations were measured on the host that built the model. Other hosts, and busy ones,
-    take another time.
+    take another time. On an emulated tier, the expected durations already include the emulated
+    slowdown (`NodeSpec.slowdown`), so the measured one is normally 1 there.
+
+    Args:
+        is_fixed: Whether computations take the expected time unless a measurement says otherwise,
+            as on emulated tiers.
     """
 
-    def __init__(self, is_fixed: bool = True) -> None:
-        """`is_fixed`: whether computations take the expected time unless a measurement says
-        otherwise, as on emulated tiers.
-        """
+    def __init__(self, *, is_fixed: bool = True) -> None:
         self._is_fixed = is_fixed
-        self._value = self._latest = 1.0
+        self._value = 1.0
+        """The moving average."""
+        self._latest = 1.0
+        """The slowdown of the latest computation alone."""
         self.deviation = 0.0
         """Mean deviation of the computations from the average, as a share of it.
 
@@ -109,30 +121,31 @@ class SlowdownEstimate:
         """The slowdown without a recent computation."""
 
     def assume(self, slowdown: float) -> None:
-        """Set the usual and the current slowdown to a value that the node has measured over a
-        longer time.
-        """
+        """Set the usual and the current slowdown to one that was measured over a longer time."""
         self.usual = self._value = slowdown
         self._fastest = min(self._fastest, slowdown)
 
     def add(self, took_s: float, expected_s: float, at_s: float) -> None:
         """Add a computation that ended at `at_s`.
 
-        A very long one counts as twice the average, because hosts stall now and then.
-
-        A very short one shows at once that a slow node has recovered.
+        A very long one counts as twice the average, because hosts stall now and then. A very short
+        one shows at once that a slow node has recovered.
         """
-        if expected_s > 0:
-            self._latest = took_s / expected_s
-            # Jump to a slowdown of under half the average, but not below the best usual slowdown.
-            # Before `assume`, there is no jump.
-            if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
-                self._value = recovered
-            change = min(self._latest / self._value - 1, 1.0)
-            self._value *= 1 + SMOOTHING * change
-            if not self._is_fixed:
-                self.deviation += SMOOTHING * (abs(change) - self.deviation)
-            self._measured_at_s = at_s
+        if expected_s <= 0:
+            return
+        self._latest = took_s / expected_s
+
+        # Jump to a slowdown of under half the average, but not below the best usual slowdown.
+        # Before `assume`, there is no jump.
+        recovered = max(self._latest, self._fastest)
+        if 2 * recovered < self._value:
+            self._value = recovered
+
+        change = min(self._latest / self._value - 1, 1.0)
+        self._value *= 1 + SMOOTHING * change
+        if not self._is_fixed:
+            self.deviation += SMOOTHING * (abs(change) - self.deviation)
+        self._measured_at_s = at_s
 
     def confirm(self, error: float, at_s: float) -> None:
         """Keep the estimate after a computation whose relative error is due to other jobs."""
@@ -168,4 +181,4 @@ class SlowdownEstimate:
         """
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)
-        return float(self._is_fixed)  # with fixed times, the slowdown is known to be 1
+        return 1.0 if self._is_fixed else 0.0  # with fixed times, it is known to be 1

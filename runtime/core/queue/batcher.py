@@ -16,23 +16,33 @@ from collections.abc import Callable, Sequence
 from drlctl.runtime.core.queue.fair_queue import Waiting
 
 EstimateEnd = Callable[[float], float]
-"""Work in seconds at slowdown 1 -> when it would end if it started now."""
+"""Maps a `work_s` (see `sum_work_s`) to the time at which it would end if it started now."""
 
 
 def sum_work_s(batch: Sequence[Waiting]) -> float:
-    """The time of a batch at slowdown 1. Only its first job pays the fixed part."""
+    """The duration of a batch at a measured slowdown of 1.
+
+    Only its first job pays the fixed part.
+    """
     return batch[0].fixed_s + sum([item.work_s - item.fixed_s for item in batch])
 
 
 def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd) -> list[Waiting]:
-    """The largest batch with the first of the waiting jobs."""
+    """The largest batch that the first of the waiting jobs can lead.
+
+    Args:
+        waiting: The waiting jobs, in the order of the queue.
+        max_stretch_s: How much longer the batch may take than its lead alone, if a job of another
+            tenant is left waiting.
+        end_of: Estimates when a batch would end.
+    """
     lead = waiting[0]
     joined = [lead]
-    size = 1
+    allowed_size = 1
     work_s = lead.work_s
     due_at_s = lead.due_at_s
     stretched_at_s = end_of(work_s) + max_stretch_s
-    num_others = sum(item.tenant != lead.tenant for item in waiting)
+    num_others_waiting = sum(1 for item in waiting if item.tenant != lead.tenant)
 
     for item in waiting[1:]:
         if item.key != lead.key or len(joined) == lead.capacity.max_batch:
@@ -40,22 +50,25 @@ def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd
         end_at_s = end_of(work_s + item.work_s - item.fixed_s)
         if end_at_s > min(due_at_s, item.due_at_s):
             continue
+
         joined.append(item)
         work_s += item.work_s - item.fixed_s
         due_at_s = min(due_at_s, item.due_at_s)
-        num_others -= item.tenant != lead.tenant
-        if end_at_s <= stretched_at_s or not num_others:
-            size = len(joined)
-    return joined[:size]
+        if item.tenant != lead.tenant:
+            num_others_waiting -= 1
+        # A batch that is too long becomes allowed again once all other tenants' jobs are in it.
+        if end_at_s <= stretched_at_s or not num_others_waiting:
+            allowed_size = len(joined)
+    return joined[:allowed_size]
 
 
 def is_holding_back(
     batch: Sequence[Waiting], waiting: Sequence[Waiting], end_of: EstimateEnd
 ) -> bool:
-    """Whether a batch is so small that the jobs behind it cannot all follow on time in the next
-    one.
+    """Whether a batch is so small that the jobs behind it cannot all be on time in the next one.
 
-    In overload, the oldest job would otherwise keep every batch small, and so the throughput low.
+    The queue then drops its lead. In overload, the oldest job would otherwise keep every batch
+    small, and so the throughput low.
     """
     lead = batch[0]
     taken = {item.order for item in batch}
@@ -65,17 +78,24 @@ def is_holding_back(
         return False
 
     # The next batch also needs room for the jobs that arrive meanwhile.
-    end_at_s = end_of(sum_work_s(batch) + sum_work_s([*rest, *batch][:max_batch]))
-    num_late = sum(item.due_at_s < end_at_s for item in rest)
+    next_batch = [*rest, *batch][:max_batch]
+    end_at_s = end_of(sum_work_s(batch) + sum_work_s(next_batch))
+    num_late = sum(1 for item in rest if item.due_at_s < end_at_s)
     if num_late < 2:  # dropping the lead costs one request
         return False
-    others = sorted([*batch[1:], *rest], key=lambda item: item.due_at_s)
-    return num_late > len(batch) or len(gather(others, math.inf, end_of)) > len(batch)
+
+    without_lead = sorted([*batch[1:], *rest], key=lambda item: item.due_at_s)
+    return num_late > len(batch) or len(gather(without_lead, math.inf, end_of)) > len(batch)
 
 
-def compute_hold_until_s(batch: Sequence[Waiting], max_hold_s: float, slowdown: float) -> float:
+def compute_hold_until_s(
+    batch: Sequence[Waiting], max_hold_s: float, measured_slowdown: float
+) -> float:
     """Until when a batch may wait for another job, so that it still meets its deadlines with it."""
     if not max_hold_s or len(batch) >= batch[0].capacity.max_batch:
         return -math.inf
-    latest_at_s = min(item.due_at_s for item in batch) - slowdown * sum_work_s([*batch, batch[0]])
-    return min(min(item.offered_at_s for item in batch) + max_hold_s, latest_at_s)
+
+    with_one_more_s = measured_slowdown * sum_work_s([*batch, batch[0]])
+    latest_at_s = min(item.due_at_s for item in batch) - with_one_more_s
+    oldest_at_s = min(item.offered_at_s for item in batch)
+    return min(oldest_at_s + max_hold_s, latest_at_s)

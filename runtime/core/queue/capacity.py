@@ -2,11 +2,17 @@
 
 One curve describes a CPU, an accelerator and a backend:
 
-    latency = slowdown * work + serial_fraction * competing work
+    latency = measured slowdown * work + serial_fraction * competing work
 
-`work` is the reference time of a job or a batch (runtime/inference/batching.py). Jobs that run
-alone measure the slowdown. Jobs that overlap measure the serial fraction, so time spent waiting for
-another job never counts as slowness. It is near 0 for independent cores, and near 1 for a GPU.
+There are two slowdowns. The emulated one, `NodeSpec.slowdown`, is configured, and is 1 on a real
+host. `work` already includes it: it is the reference time of a job or a batch
+(runtime/inference/batching.py), times the emulated slowdown. The measured one, `Capacity.slowdown`,
+says how many times as long as that a job really takes. In this file, "slowdown" alone means the
+measured one.
+
+Jobs that run alone measure the slowdown. Jobs that overlap measure the serial fraction, so time
+spent waiting for another job never counts as slowness. The serial fraction is near 0 for
+independent cores, and near 1 for a GPU.
 
 By Amdahl's law, concurrency raises the throughput at most 1 / serial_fraction times. That sets the
 number of workers. More would only move the queue into the accelerator, where no deadline applies.
@@ -25,28 +31,54 @@ from drlctl.runtime.messages import Speed
 from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
 
 HEADROOM = 2
-"""Workers for each job that the machine computes at full speed. The second one prepares its input
-meanwhile, and shows whether there is room for more. Source: BBR's cwnd_gain, Cardwell et al., 2016.
+"""The number of workers for each job that the machine computes at full speed.
+
+The second one prepares its input meanwhile, and shows whether there is room for more. Further ones
+would only wait inside the accelerator. Source: BBR's cwnd_gain, Cardwell et al., 2016.
 """
-RETEST_S, RETEST_JOBS = 2.0, 40
-"""A node that seems crowded runs one job alone after this time, and after this many job durations
-for each parallel job. That tells a slow machine from a crowded one, at about 2 % of its capacity.
+RETEST_S = 2.0
+"""The shortest time after which a node that seems crowded runs one job alone.
+
+That tells a slow machine from a crowded one. Each test leaves the other workers idle, so frequent
+tests cost throughput. With rare ones, a wrong estimate would last long.
+"""
+RETEST_JOBS = 40
+"""The shortest time between two such tests, in job durations for each parallel job.
+
+It keeps their cost at about 2 % of the capacity when jobs are too long for RETEST_S to do so.
 """
 CROWDED_FACTOR = 1.5
-STALL_FACTOR = 2.0
-"""A stall delays all running jobs.
+"""A node seems crowded if its jobs take more than this many times as long with all workers busy.
 
-Of those that take this many times too long, only the first counts.
+It must be below 2, the factor of two workers that take turns on an accelerator. Near 1, noise would
+cause needless tests.
 """
-PRESSURE_STEP, PRESSURE_MEMORY_S = 0.15, 20.0
-"""Each shed request adds this much to the pressure, which fades with this time constant."""
+STALL_FACTOR = 2.0
+"""A job that takes more than this many times as long as expected has met a stall of the host.
+
+A stall delays all running jobs, so only the first of them counts as a measurement. A factor near 1
+would discard ordinary slow jobs. A much larger one would count one stall many times.
+"""
+PRESSURE_STEP = 0.15
+"""What each shed request adds to the pressure, which ranges from 0 to 1.
+
+Seven requests in quick succession bring it to 1. With a much larger step, a single one would look
+like overload. With a much smaller one, devices would learn of an overload late.
+"""
+PRESSURE_MEMORY_S = 20.0
+"""The time constant with which the pressure fades.
+
+Devices that degrade under pressure can end the shedding that has caused it, so with a much shorter
+memory the overload would soon return. With a much longer one, they would keep degrading long after
+it is over.
+"""
 UNMEASURED = Speed()
 
 
 class Capacity:
     """What a node has measured about one model.
 
-    `is_fixed`: whether the machine is emulated or simulated, so that its workers are independent.
+    `is_fixed` says that the machine is emulated or simulated, so that its workers are independent.
     """
 
     def __init__(self, max_workers: int = 1, provider: str = CPU, *, is_fixed: bool = True) -> None:
@@ -60,17 +92,16 @@ class Capacity:
         self.max_workers = max_workers
         self.num_workers = max_workers if self.is_cpu else min(HEADROOM, max_workers)
         self.serial_fraction = 0.0 if provider in (CPU, BACKEND) else 1.0
-        self.slowdown = SlowdownEstimate(is_fixed)
+        self.slowdown = SlowdownEstimate(is_fixed=is_fixed)
+        """The measured slowdown, which comes on top of any emulated one."""
         self.speed = UNMEASURED
         self.max_batch = 1
         self.fixed_fraction = 0.0
         """The share of a request's time that a batch pays only once."""
         self.decoding_s = 0.0
-        """The time in which the CPU prepares a job's input, while an accelerator is free for
-        others.
-        """
+        """The time in which the CPU prepares a job's input, while an accelerator is free."""
         self.computing_share = 1.0
-        """The share of a job's time that remains."""
+        """The share of a job's time that is not spent on that preparation."""
         self._lone_slowdown = 1.0
         """The best recent slowdown of lone jobs. Overlapping jobs can push `slowdown` above it."""
         self._retest_at_s = math.inf
@@ -98,7 +129,8 @@ class Capacity:
         if self.is_cpu and self.speed is UNMEASURED and self.max_workers > 1:
             # Until jobs have overlapped, expect that they lose their threads when all cores are
             # busy.
-            self.serial_fraction = min(max(0.0, speed.speedup - 1) / (self.max_workers - 1), 1.0)
+            gain_from_threads = max(0.0, speed.speedup - 1)
+            self.serial_fraction = min(gain_from_threads / (self.max_workers - 1), 1.0)
         self.speed = speed
         self.slowdown.assume(speed.slowdown)
         self._lone_slowdown = speed.slowdown
@@ -117,9 +149,9 @@ class Capacity:
         self._lone_slowdown = min(
             took_s / work_s, self.slowdown.last, (1 + SMOOTHING) * self._lone_slowdown
         )
-        self._retest_at_s = at_s + max(
-            RETEST_S, RETEST_JOBS * self.parallelism * self.slowdown.last * work_s
-        )
+
+        many_jobs_s = RETEST_JOBS * self.parallelism * self.slowdown.last * work_s
+        self._retest_at_s = at_s + max(RETEST_S, many_jobs_s)
 
     def add_overlapping(
         self, took_s: float, work_s: float, competing_s: float, at_s: float
@@ -132,7 +164,8 @@ class Capacity:
         alone_s = self.slowdown.estimate(at_s) * work_s
         expected_s = alone_s + self.serial_fraction * competing_s
         if took_s > STALL_FACTOR * expected_s:
-            if at_s - took_s < self._stalled_at_s:
+            started_at_s = at_s - took_s
+            if started_at_s < self._stalled_at_s:  # another job has shown this stall already
                 return
             self._stalled_at_s = at_s
 
@@ -168,11 +201,10 @@ class Capacity:
     def adjust_workers(self, num_running: int) -> None:
         """Drop the workers that only wait, or add one if all are in use and it may help."""
         # A job that shares the cores loses its threads, which is no reason to leave cores idle.
-        useful = (
-            HEADROOM * self.speed.speedup / max(self.serial_fraction * self.computing_share, 1e-9)
-        )
-        tried = max(self.num_workers, num_running + 1)
-        self.num_workers = min(int(useful), tried, self.max_workers)
+        serial_share = max(self.serial_fraction * self.computing_share, 1e-9)
+        num_useful = int(HEADROOM * self.speed.speedup / serial_share)
+        num_to_try = max(self.num_workers, num_running + 1)
+        self.num_workers = min(num_useful, num_to_try, self.max_workers)
 
     def report(self, pressure: float, at_s: float) -> CapacityReport:
         """What downstream nodes need to estimate their attempts."""
@@ -192,7 +224,9 @@ class Capacities:
         self.by_version: dict[str, Capacity] = {}
         self._spec = spec
         self._models = models
-        self._pressure = self._shed_at_s = 0.0
+        self._pressure = 0.0
+        """The pressure at `_shed_at_s`, when the last request was shed."""
+        self._shed_at_s = 0.0
         self._speeds: Mapping[str, Speed] = {}
         self._providers: Mapping[str, Sequence[str]] = {}
 
@@ -228,6 +262,7 @@ class Capacities:
         return self._pressure * math.exp(min(0.0, self._shed_at_s - at_s) / PRESSURE_MEMORY_S)
 
     def _update(self, hosted: HostedModel) -> Capacity:
+        """A model's capacity with the latest measurements; a new one if its provider changed."""
         spec = self._spec
         provider = self._find_provider(hosted)
         capacity = self.by_version.get(hosted.version)
@@ -235,22 +270,30 @@ class Capacities:
             max_workers = spec.backend_workers if provider == BACKEND else spec.cores
             capacity = Capacity(max_workers, provider, is_fixed=spec.has_fixed_times)
 
-        # Until a new version is measured, any other one is a better guess than the build host.
-        speed = self._speeds.get(hosted.version) or next(
-            (each for each in self._speeds.values() if not each.absent), UNMEASURED
-        )
+        speed = self._find_speed(hosted)
         if speed != capacity.speed and not capacity.is_fixed:
             capacity.assume(speed)
 
-        batching = spec.batching
-        capacity.max_batch = (
-            1 if provider == BACKEND else _choose_max_batch(batching.max_batch, speed)
-        )
-        profiled = spec.fixed_fractions.get(hosted.key, {}).values()
-        capacity.fixed_fraction = min(profiled, default=speed.fixed_fraction)
-        if batching.fixed_fraction is not None:
-            capacity.fixed_fraction = batching.fixed_fraction
+        if provider == BACKEND:
+            capacity.max_batch = 1
+        else:
+            capacity.max_batch = _choose_max_batch(spec.batching.max_batch, speed)
+        capacity.fixed_fraction = self._choose_fixed_fraction(hosted, speed)
         return capacity
+
+    def _find_speed(self, hosted: HostedModel) -> Speed:
+        """The measured speed for a model version, or the best guess at it."""
+        if hosted.version in self._speeds:
+            return self._speeds[hosted.version]
+        # Until a new version is measured, any other one is a better guess than the build host.
+        return next((each for each in self._speeds.values() if not each.absent), UNMEASURED)
+
+    def _choose_fixed_fraction(self, hosted: HostedModel, speed: Speed) -> float:
+        """The configured fixed fraction, else the smallest in a profile, else the measured one."""
+        if self._spec.batching.fixed_fraction is not None:
+            return self._spec.batching.fixed_fraction
+        by_variant = self._spec.fixed_fractions.get(hosted.key, {})
+        return min(by_variant.values(), default=speed.fixed_fraction)
 
     def _find_provider(self, hosted: HostedModel) -> str:
         """The execution provider of the full model."""
@@ -259,7 +302,8 @@ class Capacities:
             return CPU
         if BACKEND in used:
             return BACKEND
-        return min(set(used) - {CPU, "openvino:CPU"}, default=CPU)
+        accelerators = set(used) - {CPU, "openvino:CPU"}
+        return min(accelerators, default=CPU)
 
 
 def _choose_max_batch(setting: int | None, speed: Speed) -> int:

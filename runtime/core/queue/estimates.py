@@ -18,23 +18,31 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
 SMOOTHING = 0.2
-"""Weight of the latest message in the expected size of a compressed cut."""
+"""The weight of the latest message in the expected size of compressed tensors.
+
+The average spans about five messages. With a much larger weight, one unusual input would mislead
+the next decision. With a much smaller one, the codec's first guess would linger.
+"""
 MAX_RESPONSE_SIZES = 1024
-"""The most response sizes that a node remembers, because clients choose the outputs."""
+"""The most response sizes that a node remembers.
+
+Clients choose the outputs, and could otherwise fill the memory. At the limit all sizes are
+forgotten, so it should be far above the number in ordinary use.
+"""
 
 
 def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tuple[float, float]:
-    """Seconds at slowdown 1 for a tier's stages of a request, and for decoding its image file
-    there.
+    """The seconds for a tier's stages of a request, and for decoding its image file there.
 
-    A slowdown refers to the full model. So the reference times are weighted by how much slower the
+    The caller still has to apply the node's emulated and measured slowdowns. The measured one
+    refers to the full model. So the reference times are weighted here by how much slower the
     machine is for this variant, and for decoding, which an accelerator does not help with.
     """
     variant = plan.decision.variant
-    is_whole = sum(plan.has_stages) == 1 and not plan.decision.early_exit
-    slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole)
+    is_whole = plan.has_stages.count(True) == 1 and not plan.decision.early_exit
+    variant_slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole)
     full_slowdown = speed.slowdown
-    stages_s = plan.reference_s[tier] * request.scale * slowdown / full_slowdown
+    stages_s = plan.reference_s[tier] * request.scale * variant_slowdown / full_slowdown
 
     images = request.hosted.manifest.images
     if images is None or not request.is_file or any(plan.has_stages[:tier]):
@@ -50,53 +58,39 @@ def expect_result_bytes(
     omitted: OmittedOutputs = (),
 ) -> int:
     """Size of a Result message with the outputs of the last exit, or with ten objects."""
-    response = [
-        np.zeros(spec.shape, spec.dtype)
-        for spec in next(iter(manifest.variants.values())).outputs[-1]
-    ]
     if wants_objects:
-        response = [np.zeros((10, 6), np.float32)]
-    return bytes_of(
-        Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2),
-        pack(omit_outputs(response, omitted)),
-    )
+        outputs = [np.zeros((10, 6), np.float32)]
+    else:
+        first_variant = next(iter(manifest.variants.values()))
+        outputs = [np.zeros(spec.shape, spec.dtype) for spec in first_variant.outputs[-1]]
+
+    typical_result = Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2)
+    return bytes_of(typical_result, pack(omit_outputs(outputs, omitted)))
 
 
 class PayloadSizes:
-    """Expected sizes of Work messages, by version of the model, variant, cut and codec; and of
-    Result messages.
-    """
+    """The expected sizes of Work and Result messages."""
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes) -> None:
         self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
-        """Sizes of the tensors for a typical input."""
-        self._answers: dict[tuple[str, WantsObjects, OmittedOutputs], tuple[int, float]] = {}
+        """(model version, variant, partition point, codec) -> tensor bytes for a typical input."""
+        self._responses: dict[tuple[str, WantsObjects, OmittedOutputs], tuple[int, float]] = {}
         """The size of the latest Result, and the scale of its request."""
 
     def estimate_bytes(self, request: Request, decision: Decision, cut: int) -> int:
-        """Expected size of the message at this cut: an average of earlier ones, at first the
-        codec's estimate.
+        """The expected size of the Work message at a partition point.
+
+        It is an average of earlier messages, which starts from the codec's own estimate.
         """
-        manifest = request.hosted.manifest
-        # An image file is sent as it is, unless the codec is one for images.
-        if (
-            request.is_file
-            and cut == 0
-            and (decision.codec == IDENTITY or not is_for_images(decision.codec))
-        ):
-            return request.input_bytes + HEADER_BYTES
-        if cut == 0 and request.payload.codec == PACKED and decision.codec in (IDENTITY, PACKED):
+        if cut == 0 and _is_sent_unchanged(request, decision.codec):
             return request.input_bytes + HEADER_BYTES
 
         key = (request.hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:
-            self._known[key] = sum(
-                map(
-                    find_codec(decision.codec).bytes_estimate,
-                    manifest.variants[decision.variant].cuts[cut],
-                )
-            )
+            codec = find_codec(decision.codec)
+            specs = request.hosted.manifest.variants[decision.variant].cuts[cut]
+            self._known[key] = sum(map(codec.bytes_estimate, specs))
         return round(self._known[key] * request.scale) + HEADER_BYTES
 
     def record(
@@ -106,35 +100,37 @@ class PayloadSizes:
         for cut, sent_bytes in zip(decision.cuts, (uplink_bytes, wan_bytes), strict=True):
             key = (request.hosted.key, decision.variant, cut, decision.codec)
             if sent_bytes > 0 and key in self._known:
-                self._known[key] += SMOOTHING * (
-                    max(0, sent_bytes - HEADER_BYTES) / request.scale - self._known[key]
-                )
+                typical_bytes = max(0, sent_bytes - HEADER_BYTES) / request.scale
+                self._known[key] += SMOOTHING * (typical_bytes - self._known[key])
 
     def forget(self) -> None:
-        """Forget the recorded sizes."""
+        """Forget the recorded sizes of Work messages."""
         self._known.clear()
 
     def estimate_response_bytes(self, request: Request) -> int:
         """Expected size of a server's Result. It is assumed to grow with the input."""
         key = request.hosted.key, request.wants_objects, request.omitted
-        if key not in self._answers:
-            if len(self._answers) >= MAX_RESPONSE_SIZES:
-                self._answers.clear()
-            manifest = request.hosted.manifest
-            self._answers[key] = (
-                expect_result_bytes(
-                    manifest, request.wants_objects, self._bytes_of, request.omitted
-                ),
-                1.0,
+        if key not in self._responses:
+            if len(self._responses) >= MAX_RESPONSE_SIZES:
+                self._responses.clear()
+            typical_bytes = expect_result_bytes(
+                request.hosted.manifest, request.wants_objects, self._bytes_of, request.omitted
             )
+            self._responses[key] = (typical_bytes, 1.0)
 
-        num_bytes, scale = self._answers[key]
+        num_bytes, scale = self._responses[key]
         return round(num_bytes * request.scale / scale)
 
     def record_response(self, request: Request, num_bytes: int) -> None:
-        """Record the size of a Result for an input of another than the typical size."""
+        """Record the size of a Result, unless its input had the typical size."""
         if request.scale != 1:
-            self._answers[request.hosted.key, request.wants_objects, request.omitted] = (
-                num_bytes,
-                request.scale,
-            )
+            key = request.hosted.key, request.wants_objects, request.omitted
+            self._responses[key] = (num_bytes, request.scale)
+
+
+def _is_sent_unchanged(request: Request, codec: str) -> bool:
+    """Whether a request's input is sent as it has arrived, without being encoded again."""
+    # An image file is encoded again only by a codec for images.
+    if request.is_file and (codec == IDENTITY or not is_for_images(codec)):
+        return True
+    return request.payload.codec == PACKED and codec in (IDENTITY, PACKED)

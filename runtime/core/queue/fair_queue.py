@@ -1,11 +1,10 @@
-"""Start-time fair queueing over tenants, with a bounded credit for tenants that have used less than
-their share.
+"""Start-time fair queueing, with a bounded credit for tenants that used less than their share.
 
 Within a tenant, the earliest deadline is first. Each tenant has a tag, the virtual time at which
 its next job may start:
 
-    a job starts              virtual time <- max(virtual time, its tenant's tag);  tag <- tag +
-                              expected_s / weight
+    a job starts              virtual time <- max(virtual time, its tenant's tag)
+                              tag <- tag + expected_s / weight
     a tenant has work again   tag <- max(tag, virtual time - credit_s / weight)
     the worker becomes idle   virtual time <- the largest tag
     next job                  of the tenant with the lowest tag; equal tags in order of arrival
@@ -20,14 +19,14 @@ until the credit is used up.
 
 Bounds, with l for a tenant's longest job and w for its weight:
 
-* While a tenant g always has jobs waiting, any other tenant f gets, per weight, at most l_f / w_f +
-  l_g / w_g + credit_s / w_f more service than g. This is the published bound plus the credit, once
-  and not for each burst: tags and virtual time never decrease, a waiting tenant is at most credit_s
-  / w behind virtual time, and no tenant is more than l / w ahead of it. (This holds for jobs that
-  run alone. A job that joins another tenant's batch may get further ahead.)
-* No tenant starves: the first job of g starts after each other tenant i has had at most credit_s +
-  l_i + l_g w_i / w_g. In the worst case all others use their credits at the same time, so choose a
-  smaller credit for many tenants.
+* While a tenant g always has jobs waiting, any other tenant f gets, per weight, at most
+  l_f / w_f + l_g / w_g + credit_s / w_f more service than g. This is the published bound plus the
+  credit, once and not for each burst: tags and virtual time never decrease, a waiting tenant is at
+  most credit_s / w behind virtual time, and no tenant is more than l / w ahead of it. (This holds
+  for jobs that run alone. A job that joins another tenant's batch may get further ahead.)
+* No tenant starves: the first job of g starts after each other tenant i has had at most
+  credit_s + l_i + l_g w_i / w_g. In the worst case all others use their credits at the same time,
+  so choose a smaller credit for many tenants.
 * A tenant that was idle for long has its credit too. It waits for at most one job of each other
   tenant, and for credit_s (1 - w_i / w_g) of each tenant with less weight.
 
@@ -71,7 +70,7 @@ class Waiting(msgspec.Struct, eq=False, kw_only=True):
     job: Run
     capacity: Capacity
     work_s: float
-    """Its time alone at slowdown 1."""
+    """Its duration alone at a measured slowdown of 1. It includes the emulated slowdown."""
     fixed_s: float = 0.0
     """The part of `work_s` that a batch pays only once."""
     member: str = ""
@@ -80,8 +79,9 @@ class Waiting(msgspec.Struct, eq=False, kw_only=True):
     expires_at_s: float
     """Time from which it is not worth starting."""
     due_at_s: float
-    """Time by which it must be done for the request to meet its deadline: `expires_at_s` minus the
-    time needed afterwards.
+    """The time by which it must be done for the request to meet its deadline.
+
+    That is `expires_at_s` minus the time that the request needs afterwards.
     """
     key: Segment | None = None
     """Jobs with the same key may run as a batch; None: runs alone."""
@@ -105,17 +105,20 @@ class Lane:
     """Virtual time at which its next job may start, in seconds of service per unit of weight."""
 
     def find_place(self, deadline_at_s: float, overtaken: Container[int] = ()) -> tuple[int, float]:
-        """The index at which a job with this deadline would wait, and the expected seconds of the
-        jobs before it.
+        """Find the place in this lane at which a new job would wait.
 
-        `overtaken`: the ids of requests that it passes whatever their deadlines are.
+        Args:
+            deadline_at_s: The deadline of the new job.
+            overtaken: The ids of the requests that it passes whatever their deadlines are.
+
+        Returns:
+            Its index, and the expected seconds of the jobs before it.
         """
         index = len(self.jobs)
         ahead_s = self.waiting_s
         for item in reversed(self.jobs):
-            if (
-                item.expires_at_s <= deadline_at_s or item.keeps_place
-            ) and item.job.request_id not in overtaken:
+            has_priority = item.expires_at_s <= deadline_at_s or item.keeps_place
+            if has_priority and item.job.request_id not in overtaken:
                 return index, max(0.0, ahead_s)
             index -= 1
             ahead_s -= item.expected_s
@@ -137,7 +140,8 @@ class FairQueue:
         lane = self.lanes[item.tenant]
         if not lane.jobs:
             lane.tag_s = self._compute_return_tag_s(lane)
-        lane.jobs.insert(lane.find_place(item.expires_at_s, overtaken)[0], item)
+        index, _ = lane.find_place(item.expires_at_s, overtaken)
+        lane.jobs.insert(index, item)
         lane.waiting_s += item.expected_s
         self.num_waiting += 1
 
@@ -176,7 +180,7 @@ class FairQueue:
         lane.tag_s += seconds / lane.weight
 
     def rest(self) -> None:
-        """The worker is idle and no job waits: virtual time moves up to the largest tag."""
+        """Move virtual time up to the largest tag, because the worker is idle and no job waits."""
         self.virtual_s = max(self.virtual_s, *(lane.tag_s for lane in self.lanes.values()))
 
     @property
@@ -187,8 +191,7 @@ class FairQueue:
     def estimate_ahead_s(
         self, tenant: str, deadline_at_s: float = math.inf, overtaken: Container[int] = ()
     ) -> float:
-        """Expected seconds of the waiting jobs that would start before a job that the tenant
-        offered now.
+        """The expected seconds of the waiting jobs that would start before a tenant's new job.
 
         Exact for a single tenant whose jobs run alone and do not expire. With several tenants, jobs
         that others offer later with a lower tag are missing: at most their weight times the virtual
@@ -197,7 +200,8 @@ class FairQueue:
         """
         own = self.lanes[tenant]
         _, own_s = own.find_place(deadline_at_s, overtaken)
-        start_s = (own.tag_s if own.jobs else self._compute_return_tag_s(own)) + own_s / own.weight
+        tag_s = own.tag_s if own.jobs else self._compute_return_tag_s(own)
+        start_s = tag_s + own_s / own.weight
         return own_s + sum(
             _sum_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own
         )

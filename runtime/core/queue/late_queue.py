@@ -13,26 +13,42 @@ from drlctl.runtime.core.queue.fair_queue import Waiting
 from drlctl.runtime.core.queue.worker_pool import WorkerPool
 
 QUIET_S = 2.0
-"""After this time without other work, late jobs have the machine to themselves."""
+"""After this time without other work, late jobs have the machine to themselves.
+
+A much shorter time would take the gap between two requests for the end of the load. A much longer
+one would let late jobs time out on an idle machine.
+"""
 SLACK_SHARE = 0.25
 """The share of the other jobs' slack that a late job may take.
 
-They need the rest for each other.
+They need the rest for each other, so with a share near 1 late work would make them late too. Near
+0, it would hardly run beside them.
 """
 TRICKLE_SHARE = 0.05
-"""The share of the time that longer late jobs may take, once no job has been shed for QUIET_S."""
+"""The share of the time that longer late jobs may take, once no job has been shed for QUIET_S.
+
+It keeps them from starving under a steady, light load. It is small because a request that arrives
+during such a job may miss its SLO.
+"""
 SLACK_RECOVERY = 0.05
-"""The weight of a job with more slack than the recent ones. One with less counts at once."""
+"""The weight of a job with more slack than the recent ones. One with less counts at once.
+
+It is small so that a few patient requests do not lift the protection of the urgent ones. At 0, one
+urgent request would hold late work back until the node is quiet.
+"""
 
 
 class LateQueue:
-    """Late jobs in the order of their arrival. Members take turns."""
+    """Late jobs in the order of their arrival. The members of a site take turns."""
 
     def __init__(self) -> None:
         self.jobs: list[Waiting] = []
         self._quiet_at_s = -math.inf
+        """From when any late job may start, unless other work arrives first."""
         self._trickle_at_s = -math.inf
+        """From when any late job may start on an idle machine."""
         self._slack_s = 0.0
+        """A low estimate of how long the recent jobs that can be on time may wait."""
         self._last_member = ""
 
     def protect(self, slack_s: float, at_s: float) -> None:
@@ -44,7 +60,7 @@ class LateQueue:
         self._quiet_at_s = at_s + QUIET_S
 
     def note_overload(self, at_s: float) -> None:
-        """A job was shed, so the others have no slack to give away."""
+        """Record that a job was shed, so that the others have no slack to give away."""
         self._slack_s = 0.0
         self._trickle_at_s = max(self._trickle_at_s, at_s + QUIET_S)
 
@@ -57,6 +73,8 @@ class LateQueue:
         harmless = [item for item in self.jobs if self._is_harmless(item, pool, at_s)]
         if not harmless:
             return None
+
+        # Round robin: the next member in alphabetical order, and after the last one the first.
         item = min(harmless, key=lambda each: (each.member <= self._last_member, each.member))
         self._last_member = item.member
         self.jobs.remove(item)
@@ -65,6 +83,7 @@ class LateQueue:
         return item
 
     def _is_harmless(self, item: Waiting, pool: WorkerPool, at_s: float) -> bool:
+        """Whether a late job may start now, given how much it would delay the other jobs."""
         capacity = item.capacity
         if at_s >= self.find_next_start_s(pool):
             return True

@@ -13,23 +13,46 @@ from dataclasses import dataclass
 from drlctl.runtime.core.queue.fair_queue import FairQueue, Lane, Waiting
 from drlctl.runtime.inference.tenancy import TenancyConfig
 
-YIELD_SHARE, MAX_YIELD_S = 0.75, 0.1
-"""A job lets more urgent ones of other members pass for this share of its slack, and at most this
-long. Strict turns would make requests late even when there is capacity for all of them.
+YIELD_SHARE = 0.75
+"""The share of its slack for which a job lets more urgent jobs of other members pass.
+
+At 0, strict turns would make requests late even when there is capacity for all of them. At 1, the
+job that yields would have no reserve left.
 """
-OVERLOAD_SHARE, SHED_SMOOTHING = 0.1, 0.05
-"""A member is in lasting overload while more than this share of its jobs are shed. The second
-number is the weight of one job in that share.
+MAX_YIELD_S = 0.1
+"""The longest time for which a job yields like that, however much slack it has.
+
+With a much longer time, a member could take more than its share by setting short deadlines.
+"""
+OVERLOAD_SHARE = 0.1
+"""A member is in lasting overload while more than this share of its recent jobs are shed.
+
+The queue then drops its jobs that would be barely on time. A much smaller share would do that after
+a single refusal, and a much larger one only in extreme overload.
+"""
+SHED_SMOOTHING = 0.05
+"""The weight of one job in a member's share of shed jobs.
+
+The share spans about 20 jobs, and passes OVERLOAD_SHARE at the third shed job in a row. With a much
+smaller weight, it would be slow to show both an overload and its end.
 """
 MAX_MEMBERS = 4096
-"""The most members whose past service is remembered, because an edge names devices to its cloud."""
+"""The most members whose past service is remembered.
+
+An edge names devices to its cloud, and could otherwise fill its memory. At the limit, members
+without a waiting job are forgotten, so it is as large as the largest fleet of a topology.
+"""
 
 
 @dataclass(slots=True)
 class _Share:
+    """One member's waiting jobs, and its past service."""
+
     tenants: FairQueue
     tag_s: float
+    """The virtual time at which its next job may start."""
     shed_share: float = 0.0
+    """The share of its recent jobs that were shed."""
 
 
 class MemberQueue:
@@ -41,8 +64,10 @@ class MemberQueue:
         self._tenancy = tenancy
         self._shares: dict[str, _Share] = {}
         self._backlogged: dict[str, _Share] = {}
+        """The shares of the members that have waiting jobs."""
         self._virtual_s = 0.0
         self._last_tag_s = 0.0
+        """The largest tag that any member has reached."""
 
     def push(self, item: Waiting, overtaken: Container[int] = (), *, is_node_idle: bool) -> None:
         """Add a job. On an idle node, nobody is held back for earlier use."""
@@ -76,33 +101,34 @@ class MemberQueue:
         urgent = min(
             [each.tenants.choose_next() for each in shares], key=lambda each: each.due_at_s
         )
-        if self.has_credit(entitled.member) and self._count(urgent.member) > self._count(
-            entitled.member
-        ):
-            return entitled  # the urgent job is late because of its own member's load
+        return urgent if self._may_yield(entitled, urgent, at_s) else entitled
+
+    def _may_yield(self, entitled: Waiting, urgent: Waiting, at_s: float) -> bool:
+        """Whether the job whose turn it is can let a more urgent one pass."""
+        is_busier = self._count_waiting(urgent.member) > self._count_waiting(entitled.member)
+        if self.has_credit(entitled.member) and is_busier:
+            return False  # the urgent job is late because of its own member's load
 
         wait_s = at_s - entitled.offered_at_s + urgent.expected_s / urgent.capacity.num_workers
-        slack_s = (
-            entitled.due_at_s
-            - entitled.offered_at_s
-            - entitled.capacity.slowdown.last * entitled.work_s
-        )
-        return urgent if wait_s < min(YIELD_SHARE * slack_s, MAX_YIELD_S) else entitled
+        alone_s = entitled.capacity.slowdown.last * entitled.work_s
+        slack_s = entitled.due_at_s - entitled.offered_at_s - alone_s
+        return wait_s < min(YIELD_SHARE * slack_s, MAX_YIELD_S)
 
-    def _count(self, member: str) -> int:
+    def _count_waiting(self, member: str) -> int:
         return self._backlogged[member].tenants.num_waiting
 
     def serve(self, batch: list[Waiting], duration_s: float) -> None:
         """Remove the jobs that start, and charge each an equal part of the batch's duration."""
         lead = self._backlogged[batch[0].member]
         lead.tenants.begin(batch[0].tenant)
-        self._virtual_s = max(
-            self._virtual_s, min([each.tag_s for each in self._backlogged.values()])
-        )
+        lowest_tag_s = min([each.tag_s for each in self._backlogged.values()])
+        self._virtual_s = max(self._virtual_s, lowest_tag_s)
+
+        charge_s = duration_s / len(batch)
         for item in batch:
             share = self._backlogged[item.member]
-            share.tenants.charge(item.tenant, duration_s / len(batch))
-            share.tag_s += duration_s / len(batch)
+            share.tenants.charge(item.tenant, charge_s)
+            share.tag_s += charge_s
             share.shed_share *= 1 - SHED_SMOOTHING
             self._last_tag_s = max(self._last_tag_s, share.tag_s)
             self.remove(item)
@@ -128,9 +154,9 @@ class MemberQueue:
     def estimate_ahead_s(
         self, member: str, tenant: str | None, deadline_at_s: float, overtaken: Container[int] = ()
     ) -> float:
-        """Expected seconds of the jobs before a new one.
+        """The expected seconds of the waiting jobs that would start before a member's new job.
 
-        With no tenant, it is its member's last.
+        If `tenant` is None, the new job waits behind all jobs of its member.
         """
         own = self._backlogged.get(member)
         if own is None:
@@ -151,6 +177,7 @@ class MemberQueue:
         return max(self._find_share(member).tag_s, self._virtual_s - self._tenancy.credit_s)
 
     def _find_share(self, member: str) -> _Share:
+        """A member's share. A new member starts with its full credit."""
         if member not in self._shares:
             if len(self._shares) >= MAX_MEMBERS:
                 self._shares = self._backlogged.copy()
@@ -161,6 +188,7 @@ class MemberQueue:
 
 
 def _list_tagged(share: _Share) -> Iterator[tuple[float, Waiting]]:
+    """A member's jobs in their order, each with the virtual time at which it may start."""
     tag_s = share.tag_s
     for item in share.tenants.list_in_order():
         yield tag_s, item

@@ -35,33 +35,55 @@ from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS
 
 MAX_PREEMPTED = 3
-"""A patient job that was preempted this often runs to its end, so that it does not starve."""
-STUCK_S, STUCK_FACTOR = 1.0, 10.0
-"""A job counts as stuck after this time plus this multiple of its expected duration."""
-SINGLE_THREAD_RESERVE = 1.5
-"""Factor on the time with one thread, because busy cores compete for memory bandwidth."""
-PREEMPTED_FACTOR = 2.0
-"""A job that overruns and is preempted counts as this many times as long.
+"""A patient job that was preempted this often runs to its end, so that it does not starve.
 
-Otherwise the slowdown would never show that jobs take longer than the SLO, and each job would
-preempt the one before it.
+Each preemption discards what the job has computed, so a much larger number would waste work. A
+smaller one makes urgent requests wait for patient jobs more often.
+"""
+STUCK_S = 1.0
+"""A job counts as stuck after this time, plus STUCK_FACTOR times its expected duration.
+
+With a much shorter time, a stall of the host would make short jobs look stuck. With a much longer
+one, a bad input would keep its worker from other requests for that long.
+"""
+STUCK_FACTOR = 10.0
+"""The multiple of its expected duration that a job may take, beyond STUCK_S, before it is stuck.
+
+It is generous because a stuck job becomes late work, which a merely wrong estimate should not
+cause.
+"""
+SINGLE_THREAD_RESERVE = 1.5
+"""The factor on a job's time with one thread, when it is compared with the job's deadline.
+
+It is above 1 because busy cores compete for memory bandwidth. With a much larger factor, most jobs
+would get several threads although no cores are spare.
+"""
+PREEMPTED_FACTOR = 2.0
+"""A job that overruns and is preempted counts as this many times as long as it has run.
+
+At 1, the measured slowdown would never show that jobs take longer than the SLO, and each job would
+preempt the one before it. A much larger factor would make the node refuse feasible work.
 """
 
 
 @dataclass(slots=True)
 class _RunningJob:
+    """A job or a batch that a worker is computing."""
+
     attempts: dict[int, Attempt]
     """The attempts that still wait for it, by local id."""
     worker: BusyWorker
     has_stages: bool
     """A job that only encodes says nothing about the node's capacity."""
     late_at_s: float
-    """When all its requests have missed their SLO; never if one has a hard deadline.
+    """When it becomes late work, which other jobs may preempt.
 
-    At the latest when it is stuck.
+    That is when all its requests have missed their SLO, which never happens if one has a hard
+    deadline, and at the latest when it is stuck. On an accelerator, only being stuck counts.
     """
     stuck_at_s: float = math.inf
     is_stopping: bool = False
+    """Whether its worker has been told to cancel it."""
 
 
 class Scheduler:
@@ -79,8 +101,9 @@ class Scheduler:
         self.running: dict[int, _RunningJob] = {}
         """By worker."""
         self.next_start_at_s = math.inf
-        """When `start_next` is due without another event: a batch stops waiting for more jobs, or a
-        running job becomes late.
+        """When `start_next` is due without another event.
+
+        A batch then stops waiting for more jobs, or a running job becomes late.
         """
         self._spec = spec
         self._tier = TIERS.index(spec.tier)
@@ -89,7 +112,7 @@ class Scheduler:
         )
         self._out = out
         self._dropped: list[Attempt] = []
-        """Preempted attempts that the queue has not taken back."""
+        """The attempts that the queue has dropped, or has not taken back after a preemption."""
         self._last_measured: BusyWorker | None = None
 
     # ------------------------------------------------------------ jobs
@@ -98,18 +121,21 @@ class Scheduler:
         """Queue this node's stages of an attempt. Returns None if they are accepted."""
         request = attempt.request
         item = self._make_waiting(attempt, at_s)
-        needed_s = (
-            item.capacity.slowdown.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
-        )
-        # The queue tries a job if its slowdown is stale. A request with an SLO would then preempt
-        # the late work that measures the slowdown.
-        if request.due_at_s < request.expires_at_s and self._spec.tenancy.admission:
+        alone_s = item.capacity.slowdown.estimate(at_s) * item.work_s
+        needed_s = alone_s + attempt.estimate.remainder_s
+
+        # The queue admits a job on trial if the measured slowdown is stale. A request with an SLO
+        # would then preempt the late work that measures it, so such a request is checked here.
+        has_slo = request.due_at_s < request.expires_at_s
+        if has_slo and self._spec.tenancy.admission:
             refusal = refuse_if_late(0.0, needed_s, request.due_at_s - at_s)
             if refusal is not None:
                 return refusal
 
         overtaken, preempted = self._make_way(request, needed_s, at_s)
         item.keeps_place = request.keeps_place or bool(overtaken or preempted)
+
+        # The queue judges the wait as if the preempted worker were free already.
         for worker in preempted:
             self.pool.busy[worker].gives_way = True
         refusal = self.queue.offer(item, overtaken, is_late=request.is_late)
@@ -127,52 +153,58 @@ class Scheduler:
     def _make_way(
         self, request: Request, needed_s: float, at_s: float
     ) -> tuple[set[int], list[int]]:
-        """The ids of the patient requests that an urgent one passes, and at most one worker to
-        preempt: the one that started last.
+        """Choose the patient jobs that give way to an urgent request, which needs `needed_s`.
+
+        Returns:
+            The ids of the queued requests that it passes, and at most one worker to preempt. Of
+            the possible workers, that is the one that started last.
         """
         if len(self.running) + len(self.queued) < self.pool.num_workers:
             return set(), []
+
         overtaken = {
             request_id
             for request_id, each in self.queued.items()
             if request.overtakes(each.request)
         }
         for worker, job in reversed(self.running.items()):
-            can_stop = job.worker.capacity.is_cpu and not job.is_stopping
-            if can_stop and all(
-                request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED
-                for each in job.attempts.values()
-            ):
-                wait_s = self.queue.estimate_wait_s(
-                    request.tenant, at_s, request.due_at_s, overtaken, request.member
-                )
-                left_s = request.due_at_s - at_s
-                if wait_s > max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s):
-                    return overtaken, [worker]
+            if not _may_preempt(request, job):
+                continue
+            wait_s = self.queue.estimate_wait_s(
+                request.tenant, at_s, request.due_at_s, overtaken, request.member
+            )
+            left_s = request.due_at_s - at_s
+            tolerable_wait_s = max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s)
+            if wait_s > tolerable_wait_s:
+                return overtaken, [worker]
         return overtaken, []
 
     def _make_waiting(self, attempt: Attempt, at_s: float) -> Waiting:
+        """The queue's entry for this node's stages of an attempt."""
         request = attempt.request
         capacity = self.capacities.find(request.hosted)
         stages_s, decoding_s = estimate_work(request, attempt.plan, self._tier, capacity.speed)
+        emulated_slowdown = self._spec.slowdown
         item = Waiting(
             job=self._make_run(attempt),
             capacity=capacity,
-            work_s=self._spec.slowdown * (stages_s + decoding_s),
+            work_s=emulated_slowdown * (stages_s + decoding_s),
             member=request.member,
             tenant=self._spec.tenancy.choose_lane(request.tenant),
             offered_at_s=at_s,
             expires_at_s=request.due_at_s,
             due_at_s=request.due_at_s - attempt.estimate.remainder_s,
         )
+
         if capacity.max_batch > 1 and not attempt.is_suspect:
             item.key = _make_batch_key(request.hosted.manifest, item.job)
-            item.fixed_s = self._spec.slowdown * capacity.fixed_fraction * stages_s
+            item.fixed_s = emulated_slowdown * capacity.fixed_fraction * stages_s
             if not capacity.is_cpu:  # the idle cores decode the rows in parallel
                 item.fixed_s += decoding_s * (1 - 1 / self._spec.cores)
         return item
 
     def _make_run(self, attempt: Attempt) -> Run:
+        """The instruction with which a worker computes this node's stages of an attempt."""
         request = attempt.request
         manifest = request.hosted.manifest
         decision = attempt.plan.decision
@@ -230,11 +262,13 @@ class Scheduler:
         return dropped
 
     def _collect_dropped(self) -> None:
+        """Move the attempts whose jobs the queue has dropped from `queued` to `_dropped`."""
         while self.queue.dropped:
-            self._dropped.append(self.queued.pop(self.queue.dropped.pop(0).request_id))
+            run = self.queue.dropped.pop(0)
+            self._dropped.append(self.queued.pop(run.request_id))
 
     def _preempt_late(self, at_s: float) -> None:
-        """Stop as many late jobs as there are others without a worker, and any batch that is stuck."""
+        """Stop one late job for each job that lacks a worker, and any batch that is stuck."""
         num_needed = self.queue.num_waiting
         if num_needed and self.queue.next_start_at_s < math.inf:  # they wait for a larger batch
             num_needed -= self.pool.num_workers - len(self.running)
@@ -243,14 +277,17 @@ class Scheduler:
             if at_s < job.late_at_s and not job.is_stopping:
                 self.next_start_at_s = min(self.next_start_at_s, job.late_at_s)
                 continue
-            job.worker.gives_way |= not job.is_stopping
-            if num_needed > 0 or (at_s >= job.stuck_at_s and len(job.attempts) > 1):
+
+            if not job.is_stopping:
+                job.worker.gives_way = True
+            is_stuck_batch = at_s >= job.stuck_at_s and len(job.attempts) > 1
+            if num_needed > 0 or is_stuck_batch:
                 self._stop(worker, job)
             num_needed -= 1
 
     def _start(self, worker: int, rows: list[Run], at_s: float) -> Run | RunBatch:
+        """Record that a worker starts these rows, and return its instruction."""
         busy = self.pool.busy[worker]
-        capacity = busy.capacity
         has_stages = rows[0].start < rows[0].stop and busy.work_s > 0
         job = self.running[worker] = _RunningJob({}, busy, has_stages, late_at_s=at_s)
         for row in rows:
@@ -258,34 +295,25 @@ class Scheduler:
             attempt.state = "computing"
             attempt.started_at_s = at_s
             attempt.batch = len(rows)
-            if not (request := attempt.request).is_late:
-                job.late_at_s = max(
-                    job.late_at_s,
-                    request.due_at_s if request.due_at_s < request.expires_at_s else math.inf,
-                )
+            request = attempt.request
+            if not request.is_late:
+                has_slo = request.due_at_s < request.expires_at_s
+                job.late_at_s = max(job.late_at_s, request.due_at_s if has_slo else math.inf)
         if not self._spec.has_fixed_times:
-            expected_s = (
-                capacity.slowdown.last * busy.work_s + capacity.serial_fraction * busy.competing_s
-            )
-            job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * expected_s
-            # An accelerator would finish a preempted job anyway, and then compute it again.
-            job.late_at_s = (
-                min(job.late_at_s, job.stuck_at_s) if capacity.is_cpu else job.stuck_at_s
-            )
+            _set_stuck_time(job, at_s)
 
         is_alone = self._has_spare_cores() or _needs_threads(job, at_s)
-        if worker or not is_alone:
+        if worker != 0 or not is_alone:  # otherwise the defaults of Run are correct
             rows = [replace(row, worker=worker, is_alone=is_alone) for row in rows]
         if len(rows) == 1:
             return rows[0]
-        profiled = self._spec.fixed_fractions.get(rows[0].model, {})
-        fixed_fraction = profiled.get(rows[0].variant, capacity.fixed_fraction)
+
+        by_variant = self._spec.fixed_fractions.get(rows[0].model, {})
+        fixed_fraction = by_variant.get(rows[0].variant, busy.capacity.fixed_fraction)
         return RunBatch(rows=tuple(rows), fixed_fraction=fixed_fraction)
 
     def _has_spare_cores(self) -> bool:
-        """Whether a job may use several threads: if each running and waiting job can have two
-        cores.
-        """
+        """Whether a job may use several threads, because there are two cores for every job."""
         cores = self._spec.cores
         num_jobs = len(self.running) + self.queue.num_waiting
         if self._spec.has_fixed_times:  # a profile has the gain of threads only for a lone job
@@ -295,43 +323,62 @@ class Scheduler:
     def finish(self, rows: Sequence[Computed], at_s: float) -> dict[int, Attempt]:
         """Free the worker that has computed these rows.
 
-        Returns the attempts that get their results; preempted ones are queued again.
+        Returns the attempts that get their results. Those of a preempted job or a failed batch are
+        queued again instead.
         """
-        job = self.running.pop(rows[0].worker, None)
+        worker = rows[0].worker
+        job = self.running.pop(worker, None)
         if job is None:
             return {}
-        # It would hit the worker's next job.
-        if job.is_stopping and (stop := CancelRun(rows[0].worker)) in self._out:
-            self._out.remove(stop)
+
+        # A cancellation that has not been sent yet would hit the worker's next job.
+        if job.is_stopping and CancelRun(worker) in self._out:
+            self._out.remove(CancelRun(worker))
         if job.has_stages:
             self._measure(job, rows[0], at_s)
-        self.pool.finish(rows[0].worker, at_s)
+        self.pool.finish(worker, at_s)
 
         is_batch = len(rows) > 1
-        for row in rows:
-            is_retried = row.error and row.status == "internal" and (job.is_stopping or is_batch)
-            if is_retried and (attempt := job.attempts.pop(row.request_id, None)) is not None:
-                attempt.state = "queued"
-                attempt.started_at_s = 0.0
-                tenant = self._spec.tenancy.choose_lane(attempt.request.tenant)
-                attempt.is_suspect |= at_s >= job.stuck_at_s or not job.is_stopping
-                if at_s < job.late_at_s or (
-                    is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect
-                ):
-                    attempt.num_preempted += 1
-                    self.queue.refund_request(tenant, at_s)
-                    if self.offer(attempt, at_s) is not None:
-                        self._dropped.append(attempt)
-                        self.next_start_at_s = at_s
-                    continue
-                attempt.request.is_late = True
-                attempt.request.due_at_s = attempt.request.expires_at_s
-                self.queued[row.request_id] = attempt
-                late = self.queue.late.jobs
-                late.insert(
-                    len(late) if attempt.is_suspect else 0, self._make_waiting(attempt, at_s)
-                )
+        if job.is_stopping or is_batch:
+            for row in rows:
+                if row.error and row.status == "internal" and row.request_id in job.attempts:
+                    self._retry(job.attempts.pop(row.request_id), job, at_s, is_batch=is_batch)
         return job.attempts
+
+    def _retry(self, attempt: Attempt, job: _RunningJob, at_s: float, *, is_batch: bool) -> None:
+        """Queue an attempt again, because its job was preempted or its batch has failed."""
+        attempt.state = "queued"
+        attempt.started_at_s = 0.0
+        has_failed = not job.is_stopping
+        if at_s >= job.stuck_at_s or has_failed:
+            attempt.is_suspect = True
+
+        # Another row may be to blame for a batch, so each gets a chance to be on time alone.
+        may_retry_alone = is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect
+        if at_s < job.late_at_s or may_retry_alone:
+            self._offer_again(attempt, at_s)
+        else:
+            self._queue_as_late_work(attempt, at_s)
+
+    def _offer_again(self, attempt: Attempt, at_s: float) -> None:
+        """Offer an attempt to the queue again, without counting it twice for the rate limit."""
+        attempt.num_preempted += 1
+        self.queue.refund_request(self._spec.tenancy.choose_lane(attempt.request.tenant), at_s)
+        refusal = self.offer(attempt, at_s)
+        if refusal is not None:
+            self._dropped.append(attempt)
+            self.next_start_at_s = at_s  # `start_next` reports it
+
+    def _queue_as_late_work(self, attempt: Attempt, at_s: float) -> None:
+        """Put an attempt at the front of the late work, or at the back if it is suspect."""
+        request = attempt.request
+        request.is_late = True
+        request.due_at_s = request.expires_at_s
+        self.queued[request.request_id] = attempt
+
+        late_jobs = self.queue.late.jobs
+        index = len(late_jobs) if attempt.is_suspect else 0
+        late_jobs.insert(index, self._make_waiting(attempt, at_s))
 
     def _measure(self, job: _RunningJob, first_row: Computed, at_s: float) -> None:
         """Learn from a job's duration, and note how much of it was a wait inside an accelerator."""
@@ -339,16 +386,16 @@ class Scheduler:
         capacity = busy.capacity
         took_s = at_s - busy.started_at_s
         if busy.has_overlapped and not capacity.is_cpu:
+            alone_s = capacity.slowdown.estimate(at_s) * busy.work_s
             for attempt in job.attempts.values():
-                attempt.inner_wait_s = max(
-                    0.0, took_s - capacity.slowdown.estimate(at_s) * busy.work_s
-                )
+                attempt.inner_wait_s = max(0.0, took_s - alone_s)
 
         # A job that was cut short shows only that the node is at least this slow.
         if job.is_stopping or first_row.error:
-            is_preempted = job.is_stopping and job.attempts and first_row.error
-            slowdown = capacity.slowdown.estimate(at_s) if is_preempted else capacity.slowdown.last
-            if took_s <= slowdown * busy.work_s + capacity.serial_fraction * busy.competing_s:
+            is_preempted = bool(job.is_stopping and job.attempts and first_row.error)
+            measured = capacity.slowdown.estimate(at_s) if is_preempted else capacity.slowdown.last
+            expected_s = measured * busy.work_s + capacity.serial_fraction * busy.competing_s
+            if took_s <= expected_s:
                 return
             if is_preempted:
                 took_s *= PREEMPTED_FACTOR
@@ -373,10 +420,13 @@ class Scheduler:
                     self._stop(worker, job)
 
     def _stop(self, worker: int, job: _RunningJob) -> None:
-        if not job.is_stopping:
-            job.is_stopping = True
-            job.worker.gives_way |= job.worker.capacity.is_cpu
-            self._out.append(CancelRun(worker))
+        """Tell a worker, once, to cancel its job. Only on a CPU does it then count as free."""
+        if job.is_stopping:
+            return
+        job.is_stopping = True
+        if job.worker.capacity.is_cpu:
+            job.worker.gives_way = True
+        self._out.append(CancelRun(worker))
 
     # ------------------------------------------------------------ estimates
 
@@ -386,16 +436,17 @@ class Scheduler:
         return bool(self.running)
 
     def estimate_work_s(self, request: Request, plan: Plan) -> float:
-        """Seconds for this node's stages of a request, with the decoding of an image file, at
-        slowdown 1 and without a batch.
+        """The seconds for this node's stages of a request, and for decoding its image file.
+
+        They include the emulated slowdown, but neither the measured one nor the gain from a batch.
         """
         speed = self.capacities.find(request.hosted).speed
         return self._spec.slowdown * sum(estimate_work(request, plan, self._tier, speed))
 
     def estimate_s(self, request: Request, plan: Plan, at_s: float) -> float:
-        """The same at the present slowdown."""
-        slowdown = self.capacities.find(request.hosted).slowdown
-        return slowdown.estimate(at_s) * self.estimate_work_s(request, plan)
+        """The seconds of `estimate_work_s`, at the present measured slowdown."""
+        measured_slowdown = self.capacities.find(request.hosted).slowdown.estimate(at_s)
+        return measured_slowdown * self.estimate_work_s(request, plan)
 
     def estimate_wait_s(self, request: Request, at_s: float) -> float:
         """Expected seconds until a job of this request would start."""
@@ -404,7 +455,7 @@ class Scheduler:
         wait_s = self.queue.estimate_wait_s(
             request.tenant, at_s, request.due_at_s, (), request.member
         )
-        if request.is_late:
+        if request.is_late:  # it also waits for the other late work
             running = [job.worker for job in self.running.values() if job.late_at_s <= at_s]
             late: list[BusyWorker | Waiting] = [*running, *self.queue.late.jobs]
             late_s = sum([each.capacity.slowdown.estimate(at_s) * each.work_s for each in late])
@@ -412,16 +463,15 @@ class Scheduler:
         return wait_s
 
     def expect_excess_s(self, request: Request, at_s: float) -> float:
-        """Seconds by which a job of this request may exceed the time at the node's reported speed."""
+        """How much longer a job of this request may take than the node's reported speed implies."""
         capacity = self.capacities.find(request.hosted)
         if capacity.is_fixed:
             return 0.0
-        return self._expect_slowness_s(capacity, at_s) + self._expect_sharing_s(
-            capacity, request, at_s
-        )
+        slowness_s = self._expect_slowness_s(capacity, at_s)
+        return slowness_s + self._expect_sharing_s(capacity, request, at_s)
 
     def _expect_sharing_s(self, capacity: Capacity, request: Request, at_s: float) -> float:
-        """The time that the full model would lose on a CPU, if it started beside the running jobs."""
+        """The time that the full model would lose to the running jobs on a CPU."""
         if not (capacity.is_cpu and self.running and self.pool.has_room):
             return 0.0
         work_s = request.hosted.manifest.full_reference_s * request.scale
@@ -432,10 +482,34 @@ class Scheduler:
         last = self._last_measured
         if last is None or last.capacity is not capacity:
             return 0.0
-        slowdown = capacity.slowdown
-        if not (self.running or slowdown.estimate_least(at_s)):
+        measured = capacity.slowdown
+        if not (self.running or measured.estimate_least(at_s)):  # the latter is 0 when stale
             return 0.0
-        return max(0.0, slowdown.last * (1 + slowdown.deviation) - slowdown.usual) * last.work_s
+
+        cautious_slowdown = measured.last * (1 + measured.deviation)
+        return max(0.0, cautious_slowdown - measured.usual) * last.work_s
+
+
+def _may_preempt(request: Request, job: _RunningJob) -> bool:
+    """Whether a job can be stopped, and all its requests have to give way to this one."""
+    if not job.worker.capacity.is_cpu or job.is_stopping:
+        return False
+    return all(
+        request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED
+        for each in job.attempts.values()
+    )
+
+
+def _set_stuck_time(job: _RunningJob, at_s: float) -> None:
+    """Set when a job that starts now will count as stuck, and so as late work."""
+    busy = job.worker
+    capacity = busy.capacity
+    expected_s = capacity.slowdown.last * busy.work_s + capacity.serial_fraction * busy.competing_s
+    job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * expected_s
+    if capacity.is_cpu:
+        job.late_at_s = min(job.late_at_s, job.stuck_at_s)
+    else:  # an accelerator would finish a preempted job anyway, and then compute it again
+        job.late_at_s = job.stuck_at_s
 
 
 def _needs_threads(job: _RunningJob, at_s: float) -> bool:

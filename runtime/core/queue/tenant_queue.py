@@ -1,8 +1,9 @@
-"""The compute queue of a node with several tenants: fair, bounded, with rate limits, admission
-control and batching.
+"""The compute queue of a node: fair among tenants, bounded, and with rate limits and batching.
 
-    offer --> known tenant? space? rate? deadline feasible? --> the tenant's lane        else a Refusal
-    start_next --> next member and tenant --> drop a job that is too late --> form a batch --> start it, or wait briefly for more jobs
+    offer        checks the tenant, its rate limit, the deadline (admission control) and the space.
+                 It then queues the job in its tenant's lane, or returns a Refusal.
+    start_next   chooses the next member and tenant, drops the jobs that are too late, and forms a
+                 batch. It then starts the batch, or waits briefly for more jobs.
 
 With one device, one tenant and no batches, it serves the earliest deadline first.
 
@@ -34,24 +35,38 @@ from drlctl.runtime.messages import TenantBacklog
 LATE_RESERVE = 1.25
 """While others wait, a late job starts only with this multiple of its duration left.
 
-In overload, each would otherwise time out midway.
+At 1, in overload, each would start at its last moment and time out midway. A much larger multiple
+would drop jobs that could have finished.
 """
 INTERFERENCE_SHARE = 0.9
-"""A job that would lose more of its slack to the running ones waits for one of them to end."""
-CPU_INTERFERENCE_SHARE = 0.6
-"""The same on a CPU.
+"""A job that would lose more than this share of its slack to the running ones waits for them.
 
-There the jobs that start later slow it down too, and it delays the running ones.
+It starts when one of them ends. Above 1, jobs would start although they cannot be on time. A much
+smaller share would leave workers idle.
+"""
+CPU_INTERFERENCE_SHARE = 0.6
+"""Replaces INTERFERENCE_SHARE on a CPU.
+
+It is lower because there the jobs that start later slow a job down too, and it delays the running
+ones.
 """
 LASTING_FACTOR = 3.0
-"""Overload is a mere burst if the machine had spare capacity within this many of a job's time
-budgets.
+"""Overload counts as lasting after this many of a job's time budgets without spare capacity.
+
+Only lasting overload drops the jobs that would be barely on time. A much smaller factor would drop
+them in bursts that the node can work off, and a much larger one would react late.
 """
 BATCH_DEVIATIONS = 0.5
-"""A batch must be on time even if it takes this many mean deviations longer."""
+"""A batch must be on time even if it takes this many mean deviations longer.
+
+At 0, a batch that grows up to a deadline would often miss it. A much larger reserve would keep
+batches small, and so the throughput low.
+"""
 RESERVE_DEVIATIONS = 2.0
-"""The same for a job that takes capacity which others need. In overload, every job would otherwise
-start at its last moment, and half would be late.
+"""The same reserve for a job that takes capacity which others need.
+
+Without it, every job in overload would start at its last moment, and half would be late. A much
+larger reserve would drop jobs that are almost sure to be on time.
 """
 
 
@@ -81,23 +96,35 @@ class TenantQueue:
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._order = count()
         self._had_spare_at_s = -math.inf
+        """When a job last found the queue empty, and room to run at full speed."""
         self.clear_waiting()
 
     def offer(
         self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False
     ) -> Refusal | None:
-        """Queue a job.
+        """Queue a job, or refuse it.
 
-        Returns None if it is accepted. `overtaken`: the ids of requests that it passes.
+        Args:
+            item: The job.
+            overtaken: The ids of the requests that it passes whatever their deadlines are.
+            is_late: Whether its request has missed its SLO, so that it gives way to other work.
+
+        Returns:
+            The refusal; None if the job is accepted.
         """
         at_s = item.offered_at_s
         alone_s = item.capacity.slowdown.estimate(at_s) * item.work_s
         if item.tenant not in self._tenants:
             text = f"tenant {item.tenant!r} does not exist; this node has {sorted(self._tenants)}"
             return Refusal(reason="unknown_tenant", message=text)
-        if (retry_after_s := self._quotas[item.tenant].wait_s(alone_s, at_s)) > 0:
+
+        retry_after_s = self._quotas[item.tenant].wait_s(alone_s, at_s)
+        if retry_after_s > 0:
             return _refuse_over_quota(item.tenant, retry_after_s)
-        refusal = self._check_time(item, overtaken) or self._make_room(item, is_late=is_late)
+
+        refusal = self._check_time(item, overtaken)
+        if refusal is None:
+            refusal = self._make_room(item, is_late=is_late)
         if refusal is not None:
             if refusal.reason == "wait" and not is_late:
                 self._note_shed(item, at_s)
@@ -108,13 +135,13 @@ class TenantQueue:
         item.expected_s = alone_s * item.capacity.contention
         if is_late:
             self.late.jobs.append(item)
-        else:
-            if not self._fair.jobs and len(self.pool.busy) < item.capacity.parallelism:
-                self._had_spare_at_s = at_s
-            self.late.protect(max(0.0, item.due_at_s - at_s - alone_s), at_s)
-            self._fair.push(
-                item, overtaken, is_node_idle=not self._fair.jobs and self.pool.has_room
-            )
+            return None
+
+        is_empty = not self._fair.jobs
+        if is_empty and len(self.pool.busy) < item.capacity.parallelism:
+            self._had_spare_at_s = at_s
+        self.late.protect(max(0.0, item.due_at_s - at_s - alone_s), at_s)
+        self._fair.push(item, overtaken, is_node_idle=is_empty and self.pool.has_room)
         return None
 
     def refund_request(self, tenant: str, at_s: float) -> None:
@@ -147,22 +174,22 @@ class TenantQueue:
         if not batch:
             return [] if self._fair.jobs else self._start_late(at_s)
 
-        lead = batch[0]
-        if at_s + ROUNDING_S < (until_s := self._find_start_s(batch, at_s)):
-            self.next_start_at_s = until_s
+        start_at_s = self._find_start_s(batch, at_s)
+        if at_s + ROUNDING_S < start_at_s:
+            self.next_start_at_s = start_at_s
             return []
 
+        capacity = batch[0].capacity
         work_s = batcher.sum_work_s(batch)
-        slowdown = lead.capacity.slowdown.estimate(at_s)
-        self._fair.serve(batch, slowdown * work_s * lead.capacity.contention)
-        self.pool.start(lead.capacity, work_s, at_s)
+        alone_s = capacity.slowdown.estimate(at_s) * work_s
+        self._fair.serve(batch, alone_s * capacity.contention)
+        self.pool.start(capacity, work_s, at_s)
         return [item.job for item in batch]
 
     def drop(self, request_id: int) -> None:
         """Remove the waiting job of a request."""
-        for item in [
-            each for each in self._fair.jobs.values() if each.job.request_id == request_id
-        ]:
+        matching = [each for each in self._fair.jobs.values() if each.job.request_id == request_id]
+        for item in matching:
             self._fair.remove(item)
         self.late.jobs = [each for each in self.late.jobs if each.job.request_id != request_id]
 
@@ -181,7 +208,7 @@ class TenantQueue:
         return len(self._fair.jobs)
 
     def backlog_s(self, at_s: float, member: str | None = None) -> float:
-        """Expected seconds that a job would wait behind all jobs of a member, or by default of all."""
+        """The expected wait behind all jobs of a member, or by default behind those of all."""
         if not (self.pool.busy or self._fair.jobs):
             return 0.0
         if member is None:
@@ -221,6 +248,7 @@ class TenantQueue:
         return self._estimate_wait_s(ahead_s, at_s)
 
     def _estimate_wait_s(self, ahead_s: float, at_s: float) -> float:
+        """The wait behind the running jobs, and behind waiting ones that take `ahead_s` singly."""
         if ahead_s:
             ahead_s *= _compute_batched_share(self._fair.jobs.values())
         return self.pool.estimate_wait_s(ahead_s, len(self._fair.jobs), at_s)
@@ -228,19 +256,22 @@ class TenantQueue:
     # ------------------------------------------------------------ admission
 
     def _check_time(self, item: Waiting, overtaken: Container[int]) -> Refusal | None:
-        """Apply admission control (runtime/core/admission.py)."""
+        """Refuse a job that is not expected to be on time (runtime/core/admission.py)."""
         at_s = item.offered_at_s
-        left_s = min(item.due_at_s - at_s, self._tenants[item.tenant].deadline_s or math.inf)
+        left_s = item.due_at_s - at_s
+        tenant_deadline_s = self._tenants[item.tenant].deadline_s
+        if tenant_deadline_s:
+            left_s = min(left_s, tenant_deadline_s)
         if left_s == math.inf or not self._admission:
             return None
 
         wait_s = self.estimate_wait_s(item.tenant, at_s, item.expires_at_s, overtaken, item.member)
-        slowdown = item.capacity.slowdown.estimate_least(at_s)
-        # Without a recent measurement the slowdown may be 0. Only a job that need not wait profits,
-        # and shows if the node has become faster.
-        if wait_s and not slowdown:
-            slowdown = item.capacity.slowdown.usual
-        return refuse_if_late(wait_s, slowdown * item.work_s, left_s)
+        measured_slowdown = item.capacity.slowdown.estimate_least(at_s)
+        # Without a recent measurement, that may be 0. Only a job that need not wait profits from
+        # it, and shows whether the node has become faster.
+        if wait_s and not measured_slowdown:
+            measured_slowdown = item.capacity.slowdown.usual
+        return refuse_if_late(wait_s, measured_slowdown * item.work_s, left_s)
 
     def _make_room(self, item: Waiting, *, is_late: bool) -> Refusal | None:
         """If a limit on waiting jobs is reached, drop a job of a member that has more, or refuse.
@@ -264,6 +295,7 @@ class TenantQueue:
 
         rivals = [each for each in self.late.jobs if each.tenant == item.tenant] if is_late else own
         counts = Counter(each.member for each in rivals)
+        # The victim is the last job of the member that has the most.
         victim = max(reversed(rivals), key=lambda each: counts[each.member], default=item)
         if counts[victim.member] <= counts[item.member] + 1:
             return refusal
@@ -278,6 +310,7 @@ class TenantQueue:
     # ------------------------------------------------------------ starting
 
     def _discard(self, item: Waiting, at_s: float) -> None:
+        """Drop a waiting job, and count it as shed."""
         self._fair.remove(item)
         self.dropped.append(item.job)
         self._note_shed(item, at_s)
@@ -321,9 +354,8 @@ class TenantQueue:
         end_of = partial(self._estimate_end_s, lead.capacity, at_s, BATCH_DEVIATIONS)
         batch = batcher.gather(waiting, self._batching.max_stretch_s, end_of)
 
-        may_drop = (
-            self._admission and len(self._tenants) == 1 and not self._fair.has_credit(lead.member)
-        )
+        has_one_tenant = len(self._tenants) == 1
+        may_drop = self._admission and has_one_tenant and not self._fair.has_credit(lead.member)
         if may_drop and batcher.is_holding_back(batch, waiting, end_of):
             return []
         return batch
@@ -336,20 +368,24 @@ class TenantQueue:
         until_s = self.pool.find_batch_start_s(capacity, batcher.sum_work_s(batch), at_s)
         if len(batch) < self.num_waiting:
             return until_s
-        slowdown = capacity.slowdown.estimate(at_s)
-        return max(
-            until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, slowdown)
-        )
+
+        measured_slowdown = capacity.slowdown.estimate(at_s)
+        max_hold_s = self._batching.max_hold_s
+        return max(until_s, batcher.compute_hold_until_s(batch, max_hold_s, measured_slowdown))
 
     def _estimate_end_s(
         self, capacity: Capacity, at_s: float, deviations: float, work_s: float
     ) -> float:
-        """When work that starts now will have ended, with a reserve."""
+        """When work that starts now will have ended, with a reserve of this many deviations."""
         interference_s = self.pool.estimate_interference_s(capacity, work_s, at_s)
         duration_s = capacity.slowdown.estimate(at_s) * work_s + interference_s
         return at_s + duration_s * (1 + deviations * capacity.slowdown.deviation)
 
     def _is_too_late(self, item: Waiting, at_s: float) -> bool:
+        """Whether a job should be dropped, and not started.
+
+        That holds if it cannot be on time, or if it is at risk and other jobs need the capacity.
+        """
         if at_s >= item.expires_at_s:
             return True
         if not self._admission:
@@ -359,10 +395,8 @@ class TenantQueue:
         if self.num_waiting > 1 and not capacity.is_fixed:
             if self._is_needless_risk(item, at_s):
                 return True
-            if (
-                self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s)
-                <= item.due_at_s
-            ):
+            safe_end_at_s = self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s)
+            if safe_end_at_s <= item.due_at_s:
                 return False
             if self._is_overbooked(at_s):
                 return True
@@ -372,15 +406,15 @@ class TenantQueue:
         return at_s + least_s + interference_s > item.due_at_s + ROUNDING_S
 
     def _is_needless_risk(self, item: Waiting, at_s: float) -> bool:
-        """Whether a job would be barely on time in lasting overload, and newer ones can take its
-        place.
+        """Whether a job would be barely on time in lasting overload, with newer ones to replace it.
 
         Its client might see it late. A device applies a similar rule to its own requests
         (peers/congestion.py), but does not know the wait behind those of other devices.
         """
         if not self._fair.is_overloaded(item.member) or self.num_waiting <= item.capacity.max_batch:
             return False
-        if at_s - self._had_spare_at_s < LASTING_FACTOR * (item.due_at_s - item.offered_at_s):
+        budget_s = item.due_at_s - item.offered_at_s
+        if at_s - self._had_spare_at_s < LASTING_FACTOR * budget_s:  # a mere burst
             return False
 
         left_s = item.due_at_s - self._estimate_end_s(item.capacity, at_s, 0.0, item.work_s)
@@ -394,13 +428,16 @@ class TenantQueue:
         return at_s + needed_s > last.due_at_s
 
     def _start_late(self, at_s: float) -> list[Run]:
+        """Start a late job if one may run. While more wait, drop those that would time out."""
         while (item := self.late.take_next(self.pool, at_s)) is not None:
             needed_s = LATE_RESERVE * item.capacity.slowdown.estimate(at_s) * item.work_s
-            if self.late.jobs and self._admission and at_s + needed_s > item.due_at_s:
+            may_time_out = at_s + needed_s > item.due_at_s
+            if self.late.jobs and self._admission and may_time_out:
                 self.dropped.append(item.job)
             else:
                 self.pool.start(item.capacity, item.work_s, at_s)
                 return [item.job]
+
         if self.late.jobs:
             self.next_start_at_s = self.late.find_next_start_s(self.pool)
         return []
@@ -412,27 +449,20 @@ def _compute_batched_share(jobs: Collection[Waiting]) -> float:
     A new job joins the last batch, so the fixed part of that one is its own time, and not a wait.
     """
     sizes: dict[object, int] = {}
-    total_s = saved_s = 0.0
+    total_s = 0.0
+    saved_s = 0.0
     for item in jobs:
         total_s += item.expected_s
         if item.key is not None and item.fixed_s:
             size = sizes[item.key] = sizes.get(item.key, 0) + 1
-            if size % item.capacity.max_batch:
+            if size % item.capacity.max_batch:  # only the job that fills a batch pays that part
                 saved_s += item.expected_s * item.fixed_s / item.work_s
     return 1 - saved_s / total_s if saved_s else 1.0
 
 
 def _refuse_over_quota(tenant: str, retry_after_s: float) -> Refusal:
     if retry_after_s == math.inf:
-        return Refusal(
-            reason="rate",
-            message=(
-                f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never"
-                " run"
-            ),
-        )
-
-    return Refusal(
-        reason="rate",
-        message=f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s",
-    )
+        text = f"a job of this length exceeds the burst_s of tenant {tenant!r}, so it can never run"
+    else:
+        text = f"tenant {tenant!r} exceeds its rate; try again in {retry_after_s:.3g} s"
+    return Refusal(reason="rate", message=text)

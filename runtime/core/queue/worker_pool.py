@@ -10,16 +10,28 @@ from drlctl.runtime.core.latency import LEAD_S
 from drlctl.runtime.core.queue.capacity import Capacity
 
 OVERLAP_SHARE = 0.15
-"""Jobs count as lone if they overlap for less than this share of their time."""
+"""Jobs count as lone if they overlap for less than this share of their time.
+
+At 0, a busy node would hardly ever have a lone job to measure its slowdown with. With a much larger
+share, waiting for other jobs would count as slowness.
+"""
 SERIAL_FROM = 0.8
-"""From this serial fraction on, a machine is taken to compute one job at a time."""
+"""From this serial fraction on, a machine is taken to compute one job at a time.
+
+Jobs then stay in the queue until it is almost free. The value is below 1 because the estimate is
+noisy. A much lower one would hold jobs back from a machine that can overlap them.
+"""
 HANDOVER_S = 0.002
-"""The time in which a job gets from the queue to its worker."""
+"""The time in which a job gets from the queue to its worker.
+
+A batch starts this long before an accelerator is free. With too short a time the accelerator would
+idle between batches, and with too long a time batches would stop growing early.
+"""
 
 
 @dataclass(slots=True)
 class BusyWorker:
-    """A worker with a job or a batch, which takes `work_s` at slowdown 1."""
+    """A worker with a job or a batch, which takes `work_s` at a measured slowdown of 1."""
 
     capacity: Capacity
     work_s: float
@@ -41,8 +53,9 @@ class WorkerPool:
     def __init__(self, num_workers: int = 1) -> None:
         self.num_workers = num_workers
         self.busy: dict[int, BusyWorker] = {}
-        self._worker_time_s = self._counted_at_s = 0.0
-        """The sum of the busy times of all workers, until the last start or end of a job."""
+        self._worker_time_s = 0.0
+        """The sum of the busy times of all workers, until `_counted_at_s`."""
+        self._counted_at_s = 0.0
         self._advanced_at_s = 0.0
         """When a job last ended, so that the next one inside an accelerator began."""
 
@@ -66,14 +79,15 @@ class WorkerPool:
         """Give the idle worker a job."""
         competing_s = self._sum_competing_s(capacity, work_s, at_s)
         alone_s = capacity.slowdown.estimate(at_s) * work_s
+        # A batch that starts just as an accelerator becomes free does not compete for it.
         is_in_turn = (
             capacity.max_batch > 1 and self.find_batch_start_s(capacity, work_s, at_s) <= at_s
         )
-        has_overlapped = competing_s > OVERLAP_SHARE * alone_s and (
-            capacity.is_cpu or not is_in_turn
-        )
-        for other in self.busy.values():
-            other.has_overlapped |= has_overlapped
+        may_compete = capacity.is_cpu or not is_in_turn
+        has_overlapped = may_compete and competing_s > OVERLAP_SHARE * alone_s
+        if has_overlapped:
+            for other in self.busy.values():
+                other.has_overlapped = True
 
         self.busy[self.idle_worker] = BusyWorker(
             capacity,
@@ -118,12 +132,16 @@ class WorkerPool:
             self._count_workers()
 
     def _count_worker_time_s(self, at_s: float) -> float:
+        """Bring the sum of the workers' busy times up to date, and return it."""
         self._worker_time_s += len(self.busy) * (at_s - self._counted_at_s)
         self._counted_at_s = at_s
         return self._worker_time_s
 
     def _count_workers(self) -> None:
-        """Each job takes the share of the machine that one of its model's workers has."""
+        """Set the number of workers to as many jobs as fit, given the mix of running models.
+
+        Each job takes the share of the machine that one of its model's workers has.
+        """
         used_share = sum([1 / each.capacity.num_workers for each in self.busy.values()])
         self.num_workers = math.ceil(len(self.busy) / used_share - 1e-9)
 
@@ -136,12 +154,14 @@ class WorkerPool:
         return capacity.serial_fraction * self._sum_competing_s(capacity, work_s, at_s)
 
     def _sum_competing_s(self, capacity: Capacity, work_s: float, at_s: float) -> float:
+        """The seconds of running work that a new job would compete with for its processor."""
         others = [each for each in self.busy.values() if each.capacity.is_cpu == capacity.is_cpu]
         if not others:
             return 0.0
         if capacity.is_cpu:  # each other job competes for as long as this one runs
             return len(others) * capacity.slowdown.estimate(at_s) * work_s
 
+        # An accelerator computes its jobs one after the other, while the CPU decodes the next.
         free_at_s = self._advanced_at_s
         for each in others:
             alone_s = each.capacity.slowdown.estimate(at_s) * each.work_s
@@ -157,9 +177,10 @@ class WorkerPool:
         return at_s + early_s if early_s > HANDOVER_S else -math.inf
 
     def find_job_start_s(self, capacity: Capacity, work_s: float, at_s: float) -> float:
-        """When a single job should start.
+        """When a single job should start on an accelerator that computes one job at a time.
 
-        Inside an accelerator, no more deserving one could pass it.
+        It stays in the queue until then, because no more deserving job could pass it inside the
+        accelerator. On any other machine it may start at once, and the result is -inf.
         """
         if capacity.is_cpu or capacity.serial_fraction < SERIAL_FROM:
             return -math.inf
@@ -185,20 +206,21 @@ class WorkerPool:
 
         free_in_s = [_estimate_rest_s(job, overrun, at_s) for job in self.busy.values()]
         if num_idle:  # each idle worker is about to take a waiting job of the mean duration
-            free_in_s.append(ahead_s / num_waiting)
-            ahead_s -= num_idle * free_in_s[-1]
+            mean_job_s = ahead_s / num_waiting
+            free_in_s.append(mean_job_s)
+            ahead_s -= num_idle * mean_job_s
         return min(free_in_s) + max(0.0, ahead_s) / self.num_workers
 
 
 def _estimate_duration_s(job: BusyWorker, at_s: float) -> float:
     """The expected time from a job's start to its end."""
     capacity = job.capacity
-    return (
-        capacity.slowdown.estimate(at_s) * job.work_s + capacity.serial_fraction * job.competing_s
-    )
+    alone_s = capacity.slowdown.estimate(at_s) * job.work_s
+    return alone_s + capacity.serial_fraction * job.competing_s
 
 
 def _estimate_overrun(job: BusyWorker, at_s: float) -> float:
+    """How many times as long as expected a running job will take."""
     if job.gives_way:
         return 1.0
     running_s = at_s - job.started_at_s
@@ -210,7 +232,5 @@ def _estimate_rest_s(job: BusyWorker, overrun: float, at_s: float) -> float:
     if job.gives_way:
         return 0.0
     duration_s = overrun * _estimate_duration_s(job, at_s)
-    return (
-        max(0.0, job.started_at_s + duration_s - at_s)
-        + job.capacity.slowdown.deviation * duration_s
-    )
+    reserve_s = job.capacity.slowdown.deviation * duration_s
+    return max(0.0, job.started_at_s + duration_s - at_s) + reserve_s

@@ -49,7 +49,7 @@ def test_old_measurements_refuse_nothing() -> None:
     of a real host is unknown.
     """
     for is_fixed in (True, False):
-        slowdown = SlowdownEstimate(is_fixed)
+        slowdown = SlowdownEstimate(is_fixed=is_fixed)
         slowdown.add(0.05, 0.01, 1.0)
         assert slowdown.estimate_least(1.0) > 1.0
         assert slowdown.estimate_least(1.1 + CURRENT_S) == is_fixed
