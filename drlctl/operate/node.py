@@ -68,7 +68,15 @@ def serve(
             )
             stack.callback(frontend.close)
         stack.enter_context(notify_systemd(health))
-        return run_node(config, fallback, health, frontend, on_outcome, policies, configurator)
+        return run_node(
+            config,
+            fallback,
+            health=health,
+            frontend=frontend,
+            on_outcome=on_outcome,
+            policies=policies,
+            configurator=configurator,
+        )
 
 
 def _make_fallback(config: NodeConfig) -> Fallback | None:

@@ -123,7 +123,7 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
             node.peers,
             config.upstreams,
             dependencies.trusts,
-            link_to,
+            link_to=link_to,
         )
 
     policies = Policies(releases)

@@ -15,7 +15,7 @@ Tick is due. A step
     3. sets the timer for the next Tick
 
 Every second or two, the Tick also carries what only the process knows, such as its memory and its
-traffic (`_tick`).
+traffic (`_do_chores`).
 """
 
 from __future__ import annotations
@@ -76,30 +76,29 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Wake
 
 MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn."""
-CHORES_PERIOD_S, CHORES_SLACK_S = 0.9, 0.3
-"""Shortest time between two rounds of the periodic chores, and how long they then wait for a Tick
-that is due anyway.
-"""
+CHORES_PERIOD_S = 0.9
+"""The shortest time between two rounds of the periodic chores."""
+CHORES_SLACK_S = 0.3
+"""How long the chores then wait for a Tick that is due anyway, before they cause their own."""
 BUSY_CHORES_PERIOD_S = 1.9
-"""The same for a device that has had requests since the last round.
+"""Replaces CHORES_PERIOD_S on a device that has had requests since the last round.
 
 It reports no more often either.
 """
 SPEEDS_PERIOD_S = 0.2
-"""Shortest time between two readings of the node's speeds.
+"""The shortest time between two readings of the node's speeds.
 
 A device reads them only when a Tick is due, so that no request waits.
 """
 UNUSED_SPEEDS_PERIOD_S = 4.0
-"""The same for a device that has neither computed, measured nor loaded anything since the last
-reading.
-"""
-SAVE_PERIOD_S, SAVES_PER_PERIOD = 60.0, 200
-"""Longest time between two saves of a device's ledger, and least number of saves per period of its
-goals.
+"""Replaces SPEEDS_PERIOD_S on a device that has been unused since the last reading.
 
-A crash loses later changes.
+Such a device has neither computed, measured nor loaded anything.
 """
+SAVE_PERIOD_S = 60.0
+"""The longest time between two saves of a device's ledger. A crash loses later changes."""
+SAVES_PER_PERIOD = 200
+"""The least number of saves of the ledger in each period of the device's goals."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
@@ -118,7 +117,9 @@ class HealthObserver(Protocol):
         """Called every second or two while the event loop runs, unless no worker process starts."""
 
     def update(self, status: StatusReport) -> None:
-        """Called when the node starts, falls sick, recovers or begins to stop, and by
+        """Take in the node's status.
+
+        It is called when the node starts, falls sick, recovers or begins to stop, and by
         `NodeLoop.publish_status`.
         """
 
@@ -139,22 +140,26 @@ class NodeLoop:
     """Performs the instructions of a state machine, and passes events to it.
 
     Leaving the `with` block closes all threads and sockets.
+
+    Args:
+        config: The node's configuration.
+        fallback: Decides on a device when its policy does not.
+        health: Follows the node for its probes and status pages.
+        on_outcome: Gets each outcome once it is sent. It must be quick.
+        policies: None if the node runs no learned policy.
+        configurator: None if releases do not change the node's configuration.
     """
 
     def __init__(
         self,
         config: NodeConfig,
         fallback: Fallback | None = None,
+        *,
         health: HealthObserver | None = None,
         on_outcome: Callable[[Outcome], None] | None = None,
         policies: PolicyStore | None = None,
         configurator: Configurator | None = None,
     ) -> None:
-        """`on_outcome` gets each outcome, once sent. It must be quick.
-
-        `policies`: None if the node runs no learned policy. `configurator`: None if releases do not
-        change its configuration.
-        """
         self._config = config
         self._configurator = configurator
         self._clouds = CloudChoice()
@@ -168,7 +173,8 @@ class NodeLoop:
         """The latest time of the exit; infinite until the node begins to stop."""
         self._num_stops = 0
         """Number of requests to stop. See `stop`."""
-        self._next_chores_s = self._next_save_s = 0.0
+        self._next_chores_s = 0.0
+        self._next_save_s = 0.0
         self._num_requests = 0
         """Accepted requests until the last round of chores."""
         self._speeds_at_s = -math.inf
@@ -200,14 +206,13 @@ class NodeLoop:
             context = stack.enter_context(Context(config.keys))
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
-            self._browser = (
-                stack.enter_context(closing(Browser(make_edge_trust(config), wake)))
-                if config.discover
-                else None
-            )
-            self._keyring = (
-                Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
-            )
+
+            self._browser: Browser | None = None
+            if config.discover:
+                self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake)))
+            self._keyring: Keyring | None = None
+            if config.edges_in_keyring:
+                self._keyring = Keyring(Path(config.keys or get_keys_dir()))
             self._workers = stack.enter_context(closing(WorkerSupervisor(config)))
             provision = Provision(config, self._workers)
             self._releases = ReleaseLoader(
@@ -216,11 +221,11 @@ class NodeLoop:
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
             stack.callback(self._workers.close)  # first, because the loader may wait for it
+
             dependencies = build_dependencies(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:  # a measured power replaces the configured one
-                config = replace(
-                    config, topology=replace(config.topology, compute_power=self._releases.power)
-                )
+                topology = replace(config.topology, compute_power=self._releases.power)
+                config = replace(config, topology=topology)
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             """A device's accounts for its goals, and its audit results.
 
@@ -228,19 +233,16 @@ class NodeLoop:
             """
             self.machine = build_machine(config, replace(dependencies, ledger=self._ledger))
             self._start_saver(stack)
+
             self._allowed_keys = context.keyring
             self._permissions = Permissions(config.tier, context.keyring)
-            self._sockets = stack.enter_context(
-                closing(
-                    NodeSockets(
-                        context, config.listen, self._permissions, config.topology.silence_s
-                    )
-                )
-            )
+            silence_s = config.topology.silence_s
+            sockets = NodeSockets(context, config.listen, self._permissions, silence_s)
+            self._sockets = stack.enter_context(closing(sockets))
+
             self._start_computing()
-            self._trainer = stack.enter_context(
-                closing(TrainingWorker(wake, self._workers.busy.measure_total_s, config.training))
-            )
+            trainer = TrainingWorker(wake, self._workers.busy.measure_total_s, config.training)
+            self._trainer = stack.enter_context(closing(trainer))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
@@ -249,16 +251,16 @@ class NodeLoop:
             self._stack = stack.pop_all()
 
     def _start_computing(self) -> None:
+        """Let the worker process begin to take jobs."""
         spec = self.machine.node.spec
+        emulated_slowdown = None
         if spec.slowdown > 1 or spec.time_factor != 1:
-            emulated = spec.slowdown / spec.time_factor  # the slowdown of the tier's usual machine
-        else:
-            emulated = None
-        self._workers.call(
-            StartSlots(emulated, is_hurried=spec.tier != "device" and self._releases.has_resumed)
-        )
+            emulated_slowdown = spec.slowdown / spec.time_factor  # that of the tier's usual machine
+        is_hurried = spec.tier != "device" and self._releases.has_resumed
+        self._workers.call(StartSlots(emulated_slowdown, is_hurried=is_hurried))
 
     def _start_saver(self, stack: ExitStack) -> None:
+        """Start the thread that writes the ledger to the disk."""
         save = partial(save_ledger, Path(self._config.ledger))
         stack.callback(self._save_ledger, save)  # once more, after the thread has ended
         self._saver = stack.enter_context(
@@ -266,6 +268,7 @@ class NodeLoop:
         )
 
     def _connect(self) -> None:
+        """Watch the waker and the parent, and connect to the peers and the controller."""
         self._sockets.poller.add(self._waker)
         if self._parent is not None:
             self._sockets.poller.add(self._parent)
@@ -286,9 +289,7 @@ class NodeLoop:
         self._stack.close()
 
     def _record_stop(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        """Tell the release record if the node ends on purpose, so that this end does not count
-        against its release.
-        """
+        """Record a deliberate end of the node, so that it does not count against its release."""
         if self._num_stops or isinstance(error, Terminated | KeyboardInterrupt):
             self._releases.record.stop()
 
@@ -302,6 +303,7 @@ class NodeLoop:
 
     @property
     def _in_use(self) -> dict[str, EngineStatus]:
+        """The name of each model -> the status of the engine for its version in use."""
         engines = self._workers.status.engines
         return {
             name: engines.get(hosted.key, EngineStatus())
@@ -309,7 +311,7 @@ class NodeLoop:
         }
 
     def _read_condition(self) -> Condition:
-        """The node's faults, and the number of the membership that it has applied, for its reports."""
+        """The node's faults, and the number of the membership that it has applied."""
         if self._configurator is None:
             condition = Condition()
         else:
@@ -340,8 +342,9 @@ class NodeLoop:
         ]
 
     def _follow_membership(self, at_s: float) -> None:
-        """Follow changes of the site's addresses: those of the edges in the keyring, of the
-        controller, and of an edge's cloud.
+        """Follow changes of the site's addresses.
+
+        These are the addresses of the edges in the keyring, the controller, and an edge's cloud.
         """
         if self._keyring is not None and self._keyring.list_edges() != self._in_keyring:
             self._in_keyring = self._keyring.list_edges()
@@ -352,18 +355,16 @@ class NodeLoop:
         ends = self._sockets.redirect(
             "controller", self._config.controller.encode(), self._configurator.controller
         )
-        if self._config.tier == "edge" and (up := self.machine.node.peers.up) is not None:
-            ends += self._sockets.redirect(
-                "up",
-                up.name,
-                self._clouds.choose(self._configurator.upstreams, up.takes_work, at_s),
-            )
+        up = self.machine.node.peers.up
+        if self._config.tier == "edge" and up is not None:
+            cloud = self._clouds.choose(self._configurator.upstreams, at_s, works=up.takes_work)
+            ends += self._sockets.redirect("up", up.name, cloud)
 
         for event in ends:
             self._handle(event)
 
     def _drop_revoked(self, at_s: float) -> None:
-        """Tell a server which of the members whose requests it has have lost their key."""
+        """Let a server drop the requests of the members whose keys have been revoked."""
         if self._allowed_keys is None or isinstance(self.machine, DeviceMachine):
             return
         for member in self.machine.list_members():
@@ -399,23 +400,22 @@ class NodeLoop:
             self._loop = loop
             self._ended: asyncio.Future[None] = loop.create_future()
             self._workers.attach(loop, self._take_from_worker)
-            loop.call_soon(
-                self._step,
-                events.Tick(at_s=time.perf_counter(), speeds=self._workers.status.speeds),
-            )
+            first_tick = events.Tick(at_s=time.perf_counter(), speeds=self._workers.status.speeds)
+            loop.call_soon(self._step, first_tick)
             loop.call_soon(self.publish_status)
             try:
                 with self._sockets.poller.watch(loop, self._step):
                     loop.run_until_complete(self._ended)
             finally:
                 self._ended.cancel()  # no further step, even after an interrupt
-                awaited: list[asyncio.Future[Any]] = [
-                    *self._replies.values(),
-                    *self._trials.values(),
-                ]
-                for reply in awaited:
-                    if not reply.done():
-                        reply.set_exception(PeerLost("the device has stopped"))
+                self._fail_pending_calls()
+
+    def _fail_pending_calls(self) -> None:
+        """Raise PeerLost in the calls of `submit` and `try_image` that still wait."""
+        awaited: list[asyncio.Future[Any]] = [*self._replies.values(), *self._trials.values()]
+        for reply in awaited:
+            if not reply.done():
+                reply.set_exception(PeerLost("the device has stopped"))
 
     async def submit(
         self, submit: Submit, payload: Payload, began_at_s: float, lag_s: float
@@ -424,8 +424,14 @@ class NodeLoop:
 
         Cancelling the task cancels the request.
 
-        The request gets a new id, and its deadline counts from `began_at_s`. Since then, it has
-        waited `lag_s` for the event loop. Raises PeerLost if the node ends first.
+        Args:
+            submit: The request. It gets a new id.
+            payload: Its input.
+            began_at_s: The time from which its deadline counts.
+            lag_s: How long it has waited for the event loop since then.
+
+        Raises:
+            PeerLost: The node has ended first.
         """
         if self._ended.done():
             raise PeerLost("the device has stopped")
@@ -456,10 +462,9 @@ class NodeLoop:
         """
         number = -1 - next(self._request_ids)
         self._trials[number] = trial = self._loop.create_future()
+        side = 1 if framing else 0  # asking for a thumbnail makes the worker decode the image
         self._workers.submit(
-            events.Inspect(
-                request_id=number, payload=file, framing=framing, thumbnail_side=1 if framing else 0
-            )
+            events.Inspect(request_id=number, payload=file, framing=framing, thumbnail_side=side)
         )
         try:
             inspected = await trial
@@ -472,9 +477,9 @@ class NodeLoop:
             self._workers.withdraw(number)
 
     def throttle(self, bytes_per_s: int | None) -> None:
-        """Call `EmulatedLinks.throttle`, from a task of the node's event loop.
+        """Set the bandwidth of the emulated uplink, from a task of the node's event loop.
 
-        Messages that are queued at the old rate arrive now.
+        See `EmulatedLinks.throttle`. Messages that are queued at the old rate arrive now.
         """
         if bytes_per_s != self.machine.node.throttle_bytes_per_s:
             self.machine.node.throttle_bytes_per_s = bytes_per_s
@@ -497,11 +502,15 @@ class NodeLoop:
         self._step(event)
 
     def _take_from_worker(self, event: Event) -> None:
+        """Pass an event of the worker process to the state machine, or to `try_image`."""
         self._has_worked = True
-        if not isinstance(event, events.Inspected) or event.request_id >= 0:
-            self._step(event)
-        elif (trial := self._trials.get(event.request_id)) is not None and not trial.done():
-            trial.set_result(event)
+        if isinstance(event, events.Inspected) and event.request_id < 0:
+            trial = self._trials.get(event.request_id)
+            if trial is not None and not trial.done():
+                trial.set_result(event)
+            return
+
+        self._step(event)
         if isinstance(event, events.Tick) and event.is_sick is not None:
             self.publish_status()
 
@@ -515,7 +524,8 @@ class NodeLoop:
         try:
             if event is not None:
                 self._handle(event)
-            due_s = self._drain(self._sockets.poller.wait(0.0) if event is None else [])
+            readable = self._sockets.poller.wait(0.0) if event is None else []
+            due_s = self._drain(readable)
         # `run` raises it; the event loop would only log it.
         except Exception as exc:  # noqa: BLE001
             self._ended.set_exception(exc)
@@ -524,7 +534,8 @@ class NodeLoop:
         if self._timer is not None:
             self._timer.cancel()
         wait_s = max(0.0, due_s - time.perf_counter())
-        self._timer = self._loop.call_later(math.ceil(wait_s * 1000) / 1000, self._step)
+        wait_ms = math.ceil(wait_s * 1000)
+        self._timer = self._loop.call_later(wait_ms / 1000, self._step)
 
     def _drain(self, readable: list[Endpoint]) -> float:
         """Handle events until none is left, or for MAX_ROUNDS.
@@ -533,21 +544,10 @@ class NodeLoop:
         """
         for _ in range(MAX_ROUNDS):
             for endpoint in readable:
-                if endpoint is self._waker:
-                    self._read_threads()
-                elif endpoint is self._parent:
-                    self._read_parent()
-                else:
-                    for event in self._sockets.read(endpoint):
-                        self._handle(event)
+                self._read(endpoint)
 
             at_s = time.perf_counter()
-            due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
-            if at_s >= due_s or (
-                self._config.tier != "device" and at_s >= self._speeds_at_s + SPEEDS_PERIOD_S
-            ):
-                self._tick(at_s)
-                due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
+            due_s = self._tick_if_due(at_s)
             if self._num_stops:
                 due_s = min(due_s, at_s + STOPPING_WAIT_S)
                 if self._is_done():
@@ -566,30 +566,40 @@ class NodeLoop:
             self._stop_at_s = at_s + GRACE_S
             self._handle(events.Stop(at_s=at_s))
             self.publish_status()
-        is_idle = self.machine.node.may_stop(at_s) or not (
-            self._sockets.router.guard.num_connections or self._replies
-        )
-        return self._num_stops > 1 or at_s >= self._stop_at_s or (is_idle and self._delays.is_done)
+
+        if self._num_stops > 1 or at_s >= self._stop_at_s:
+            return True
+        has_senders = bool(self._sockets.router.guard.num_connections or self._replies)
+        is_idle = self.machine.node.may_stop(at_s) or not has_senders
+        return is_idle and self._delays.is_done
 
     # ------------------------------------------------------------ events
 
-    def _read_parent(self) -> None:
-        """The end of standard input means that the parent has ended.
+    def _read(self, endpoint: Endpoint) -> None:
+        """Handle what has arrived at a readable endpoint."""
+        if endpoint is self._waker:
+            self._read_threads()
+        elif endpoint is self._parent:
+            self._read_parent()
+        else:
+            for event in self._sockets.read(endpoint):
+                self._handle(event)
 
-        Two stops end the node at once.
-        """
-        self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2
+    def _read_parent(self) -> None:
+        """Stop at once if standard input has ended, which means that the parent has."""
+        if not os.read(sys.stdin.fileno(), 4096):
+            self._num_stops += 2  # the second stop skips the grace period
 
     def _read_threads(self) -> None:
+        """Collect what the other threads have left since they woke the loop."""
         self._waker.clear()
         self._has_worked = True
         while self._releases.done:
             self._handle(replace(self._releases.done.popleft(), at_s=time.perf_counter()))
 
         while self._trainer.done:
-            self._handle(
-                events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter())
-            )
+            result = self._trainer.done.popleft()
+            self._handle(events.TrainerDone(result=result, at_s=time.perf_counter()))
 
         if self._browser is not None and self._browser.addresses is not self._announced:
             self._announced = self._browser.addresses
@@ -599,38 +609,60 @@ class NodeLoop:
             self._send(self._delays.released.popleft())
 
     def _tell_edges(self) -> None:
-        self._handle(
-            events.Announced(
-                addresses=(*self._in_keyring, *self._announced), at_s=time.perf_counter()
-            )
-        )
+        """Tell the state machine which edges are in the keyring or on the local network."""
+        addresses = (*self._in_keyring, *self._announced)
+        self._handle(events.Announced(addresses=addresses, at_s=time.perf_counter()))
+
+    def _tick_if_due(self, at_s: float) -> float:
+        """Pass a Tick to the state machine if one is due. Returns when the next one is."""
+        due_s = self._find_next_tick_at_s()
+        is_server = self._config.tier != "device"
+        needs_speeds = is_server and at_s >= self._speeds_at_s + SPEEDS_PERIOD_S
+        if at_s < due_s and not needs_speeds:
+            return due_s
+
+        self._tick(at_s)
+        return self._find_next_tick_at_s()
+
+    def _find_next_tick_at_s(self) -> float:
+        return min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
 
     def _tick(self, at_s: float) -> None:
         """Pass a Tick to the state machine, with the readings that are due."""
+        # First, so that a peer whose large message is still moving does not count as silent.
         moving = self._sockets.report_moving(at_s)
         if self._links.is_used:
             moving += self._links.report_moving(self.machine.node.peers.active, at_s)
-
         for event in moving:
             self._handle(event)
+
         self._workers.watch(at_s)
         is_unused = self._config.tier == "device" and not self._has_worked
-        if at_s >= self._speeds_at_s + (UNUSED_SPEEDS_PERIOD_S if is_unused else SPEEDS_PERIOD_S):
-            self._speeds_at_s = at_s
-            self._has_worked = False
-            node = self.machine.node
-            is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
-            is_needed = node.down.is_needed(at_s) or (
-                self._config.tier == "device" and node.counters["requests"] > 0
-            )
-            self._workers.poll(
-                Poll(may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
-            )
+        speeds_period_s = UNUSED_SPEEDS_PERIOD_S if is_unused else SPEEDS_PERIOD_S
+        if at_s >= self._speeds_at_s + speeds_period_s:
+            self._poll_speeds(at_s)
+
         if at_s < self._next_chores_s:
             self._handle(events.Tick(at_s=at_s))
-            return
+        else:
+            self._do_chores(at_s)
 
-        num_requests = self.machine.node.counters["requests"]
+    def _poll_speeds(self, at_s: float) -> None:
+        """Ask the worker process for its status, and let it start the measurements that are due."""
+        self._speeds_at_s = at_s
+        self._has_worked = False
+
+        node = self.machine.node
+        is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
+        is_used_device = self._config.tier == "device" and node.counters["requests"] > 0
+        is_needed = node.down.is_needed(at_s) or is_used_device
+        may_repeat = not (is_resting or node.scheduler.is_busy)
+        self._workers.poll(Poll(may_repeat=may_repeat, is_needed=is_needed))
+
+    def _do_chores(self, at_s: float) -> None:
+        """Do the periodic chores, and pass on a Tick with what only the process knows."""
+        node = self.machine.node
+        num_requests = node.counters["requests"]
         is_busy = self._config.tier == "device" and num_requests > self._num_requests
         self._num_requests = num_requests
         self._next_chores_s = at_s + (BUSY_CHORES_PERIOD_S if is_busy else CHORES_PERIOD_S)
@@ -644,25 +676,23 @@ class NodeLoop:
         self._releases.tick(at_s)
         if self._browser is not None:
             # The first report is the node's own.
-            self._browser.has_edge = len(self.machine.node.collect_telemetry(at_s)) > 1
+            self._browser.has_edge = len(node.collect_telemetry(at_s)) > 1
 
-        self._handle(
-            events.Tick(
-                at_s=at_s,
-                memory_bytes=read_peak_memory_bytes() + self._workers.status.memory_bytes,
-                providers=self._providers,
-                traffic_bytes=self._sockets.count_traffic(
-                    self._config.controller if self._config.has_free_reports else ""
-                ),
-                condition=condition,
-            )
+        unmetered_address = self._config.controller if self._config.has_free_reports else ""
+        tick = events.Tick(
+            at_s=at_s,
+            memory_bytes=read_peak_memory_bytes() + self._workers.status.memory_bytes,
+            providers=self._providers,
+            traffic_bytes=self._sockets.count_traffic(unmetered_address),
+            condition=condition,
         )
+        self._handle(tick)
+
         if self._health is not None and self._workers.can_start:
             self._health.beat()
         if at_s >= self._next_save_s or self._ledger.has_news:
-            self._next_save_s = at_s + min(
-                SAVE_PERIOD_S, self.machine.node.limits.goals.period_s / SAVES_PER_PERIOD
-            )
+            save_period_s = min(SAVE_PERIOD_S, node.limits.goals.period_s / SAVES_PER_PERIOD)
+            self._next_save_s = at_s + save_period_s
             self._save_ledger(self._saver.submit)
 
     def _save_ledger(self, save: Callable[[dict[str, object]], None]) -> None:
@@ -681,19 +711,24 @@ class NodeLoop:
     # ------------------------------------------------------------ instructions
 
     def _handle(self, event: Event) -> None:
+        """Pass an event to the state machine, and perform the instructions that follow."""
         if self._links.is_used and isinstance(event, events.Received):
             self._links.note_message(event)
         for instruction in self.machine.handle(event):
             if not isinstance(instruction, events.Send):
                 self._perform(instruction)
-            elif (
-                self._links.is_used
-                and (arrives_at_s := self._links.schedule_arrival_s(instruction, event.at_s))
-                > event.at_s
-            ):
-                self._delays.hold(instruction, arrives_at_s)
+            elif self._links.is_used:
+                self._send_over_emulated_link(instruction, event.at_s)
             else:
                 self._send(instruction)
+
+    def _send_over_emulated_link(self, send: events.Send, at_s: float) -> None:
+        """Hold a message back until the time at which it would arrive."""
+        arrives_at_s = self._links.schedule_arrival_s(send, at_s)
+        if arrives_at_s > at_s:
+            self._delays.hold(send, arrives_at_s)
+        else:
+            self._send(send)
 
     def _perform(self, instruction: Instruction) -> None:
         assert not isinstance(instruction, events.Send), "`_handle` sends"
@@ -705,11 +740,7 @@ class NodeLoop:
             case events.Run() | events.RunBatch() | events.Inspect():
                 self._workers.submit(instruction)
             case events.CancelRun(worker=worker):
-                if job := self.machine.node.scheduler.pool.busy.get(worker):
-                    waiting_s = job.capacity.serial_fraction * job.competing_s
-                    self._workers.cancel(
-                        worker, job.capacity.slowdown.usual * job.work_s + waiting_s
-                    )
+                self._cancel_run(worker)
             case events.LoadRelease() | events.KeepRelease() | events.DropModel():
                 self._releases.submit(instruction)
             case events.KeepLimits():  # here, because the loader's thread may be in a long download
@@ -726,7 +757,17 @@ class NodeLoop:
                 self._trainer.has_private_data = self.machine.node.limits.has_private_data
                 self._trainer.submit(instruction)
 
+    def _cancel_run(self, worker: int) -> None:
+        """Stop a worker's job. Its expected duration tells how long that may take."""
+        job = self.machine.node.scheduler.pool.busy.get(worker)
+        if job is None:
+            return
+        alone_s = job.capacity.slowdown.usual * job.work_s
+        waiting_s = job.capacity.serial_fraction * job.competing_s
+        self._workers.cancel(worker, alone_s + waiting_s)
+
     def _send(self, send: events.Send) -> None:
+        """Deliver a message to the frontend or a socket. A refusal becomes an Undelivered event."""
         if send.peer == self._frontend_peer and isinstance(send.message, Outcome):
             reply = self._replies.get(send.message.request_id)
             if reply is not None and not reply.done():
@@ -737,16 +778,16 @@ class NodeLoop:
         if self._on_outcome is not None and isinstance(send.message, Outcome):
             self._on_outcome(send.message)
         if not is_sent:
+            at_s = time.perf_counter()
             self._handle(
-                events.Undelivered(
-                    target=send.target, request_id=send.request_id, at_s=time.perf_counter()
-                )
+                events.Undelivered(target=send.target, request_id=send.request_id, at_s=at_s)
             )
 
 
 def run_node(
     config: NodeConfig,
     fallback: Fallback | None = None,
+    *,
     health: HealthObserver | None = None,
     frontend: Frontend | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
@@ -763,7 +804,14 @@ def run_node(
         import_from_here(last=True)
 
     with (
-        NodeLoop(config, fallback, health, on_outcome, policies, configurator) as node,
+        NodeLoop(
+            config,
+            fallback,
+            health=health,
+            on_outcome=on_outcome,
+            policies=policies,
+            configurator=configurator,
+        ) as node,
         stop_on_signals(node.stop),
     ):
         ready = {

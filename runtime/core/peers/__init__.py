@@ -1,3 +1,1 @@
-"""The other nodes: connections to them, the table of those that take work, and the choice among
-them.
-"""
+"""The other nodes: the connections to them, their table, and the choice among them."""

@@ -1,8 +1,9 @@
 """Circuit breakers, with which a device avoids failing tiers for a while.
 
-    closed --- the tier is lost, or MAX_FAILURES requests in a row fail there ---> open: policies see the tier as unreachable
-    open   --- after each pause; each failure doubles it, up to LONGEST_PAUSE_S --> one request may try the tier
-    open   --- a reply, or a report that is newer than the loss ----------------> closed
+A breaker opens when its tier is lost, or when MAX_FAILURES requests in a row fail there. Policies
+then see the tier as unreachable. After each pause, one request may try the tier, and each failure
+doubles the pause, up to LONGEST_PAUSE_S. The breaker closes with a response, or with a report that
+is newer than the loss.
 
 A tier that reports itself as sick is avoided without probes, until it reports otherwise.
 
@@ -17,9 +18,23 @@ from dataclasses import dataclass
 from drlctl.runtime.messages import NodeTelemetry, Tier
 
 MAX_FAILURES = 3
-"""Failed requests in a row after which a tier is avoided."""
+"""The number of failed requests in a row after which a tier is avoided.
+
+At 1, a single failure would divert other requests from a working tier. With many more, a broken
+tier would fail that many requests first.
+"""
 FIRST_PAUSE_S = 0.1
+"""How long a tier is avoided at first.
+
+It is short so that a brief fault costs little. Much shorter pauses would let most requests through
+until they have doubled several times.
+"""
 LONGEST_PAUSE_S = 1.0
+"""The longest pause between two requests that try a failing tier.
+
+A tier that has recovered may stay unused for this long. A shorter pause risks more requests on a
+tier that is still broken.
+"""
 
 
 @dataclass(slots=True)
@@ -65,11 +80,8 @@ class Breakers:
         if self._breakers:
             for node in nodes:
                 breaker = self._breakers.get(node.tier)
-                if (
-                    breaker is not None
-                    and breaker.is_lost
-                    and at_s - node.age_s > breaker.opened_at_s
-                ):
+                reported_at_s = at_s - node.age_s
+                if breaker is not None and breaker.is_lost and reported_at_s > breaker.opened_at_s:
                     del self._breakers[node.tier]
 
     def list_avoided(self, at_s: float) -> list[Tier]:

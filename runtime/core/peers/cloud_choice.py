@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
-FIRST_PATIENCE_S, LONGEST_PATIENCE_S = 3.0, 15.0
-"""The wait for an address grows with each one that fails, because a handshake over a slow link
-takes long.
+FIRST_PATIENCE_S = 3.0
+"""How long an edge waits for an address that does not work, before it tries the next.
+
+The wait grows by a second with each address that fails, because a handshake over a slow link takes
+long. A much shorter wait would break off handshakes, and a much longer one would delay the change
+to a working address.
+"""
+LONGEST_PATIENCE_S = 15.0
+"""The limit to which that wait grows.
+
+It must be longer than a handshake over the slowest link. Without a limit, an edge would be slow to
+find its cloud again after a long outage.
 """
 
 
@@ -16,10 +25,11 @@ class CloudChoice:
         self._since_s = 0.0
         self._patience_s = FIRST_PATIENCE_S
 
-    def choose(self, addresses: tuple[str, ...], works: bool, at_s: float) -> str:
+    def choose(self, addresses: tuple[str, ...], at_s: float, *, works: bool) -> str:
         """The cloud address to use now; empty if there is none.
 
-        If the preferred (first) address changes, every edge switches to it.
+        `works` says whether the present address does. If the preferred (first) address changes,
+        every edge switches to it.
         """
         if not addresses:
             return ""

@@ -20,47 +20,99 @@ from dataclasses import dataclass
 from drlctl.runtime.core.latency import Estimate
 
 TARGET_SHARE = 0.4
-"""The share of a request's slack that it may spend in the link's queues, on average."""
+"""The share of a request's slack that it may spend in the link's queues, on average.
+
+Near 1, every fluctuation would make requests late. Near 0, the window would shrink until the link
+idles.
+"""
 GAIN = 0.5
-"""The share of its error that the window corrects in one round trip. More would oscillate."""
-SMOOTHING, ERROR_SMOOTHING = 0.4, 0.125
-"""The weight of the latest attempt in the mean excess, and in the mean error."""
+"""The share of its error that the window corrects in one round trip.
+
+Much more would oscillate, and much less would let a queue last for many round trips.
+"""
+SMOOTHING = 0.4
+"""The weight of the latest attempt in the mean excess.
+
+It is large so that a few slow attempts show congestion. At 1, a single one would cut the window.
+"""
+ERROR_SMOOTHING = 0.125
+"""The weight of the latest attempt in the mean error and its deviation, as for RFC 6298's mean.
+
+With a much larger weight, one late response would inflate the reserve. With a much smaller one, the
+reserve would lag behind the link.
+"""
 BASE_MEMORY = 0.02
-"""How fast the shortest time on the link moves towards longer ones, for each lone attempt."""
+"""How fast the shortest time on the link moves towards longer ones, for each lone attempt.
+
+At 0, a link that has become slower would seem congested for good. With a much larger value, a
+standing queue would pass for the link's own time.
+"""
 EMPTY_SHARE = 0.15
 """Queues below this share of their target count as empty.
 
-The window then doubles in a round trip.
+The window then doubles in a round trip. With a much larger share it would overshoot the target, and
+near 0 it would recover slowly.
 """
 JITTER_FROM = 4
-"""With fewer other attempts in flight, jitter counts less.
+"""With fewer than this many other attempts in flight, jitter counts less.
 
-It may then be the queues of other devices.
+What looks like jitter may then be the queues of other devices, which the window must not tolerate.
+With a much larger number, real jitter would shrink the window.
 """
 OUTAGE_FACTOR = 3.0
 """An attempt that takes this many times its budget has met an outage or a stall, and not a queue.
+
+It leaves the window as it is. A factor near 1 would ignore heavy congestion, and a much larger one
+would let an outage shrink the window.
 """
 MIN_WINDOW = 0.25
-"""Below 1, a device pauses between attempts. One for each device may be too many for their link."""
-LONE_WINDOW = 3
-"""The least window of a server's only device, whose link would otherwise idle between attempts."""
-SAFE_DEVIATIONS, MAX_RESERVE_S = 3.0, 0.08
-"""Larger deviations come from changes of the link.
+"""The smallest window. Below 1, a device pauses between attempts.
 
-A reserve for them would shed more than it saves.
+One attempt for each device may be too many for their link. At this value, a pause lasts up to three
+times an attempt's time on the link. Much longer ones would hide that the link is free again.
+"""
+LONE_WINDOW = 3
+"""The least window of a server's only device, whose link would otherwise idle between attempts.
+
+It allows for one attempt on the way up, one on the server and one on the way down. A much larger
+window could no longer limit the queue.
+"""
+SAFE_DEVIATIONS = 3.0
+"""The reserve for late responses, in mean deviations of their error.
+
+With much less, attempts that count as safe would often be late. With much more, feasible ones would
+not count as safe.
+"""
+MAX_RESERVE_S = 0.08
+"""The largest reserve for those deviations.
+
+Larger deviations come from changes of the link. A reserve for them would shed more than it saves.
 """
 CLIENT_RESERVE_S = 0.04
-"""The reserve in lasting overload for the time that only the client sees: its own scheduling, and
-the way to the device and back. That took 10 to 30 ms on a busy core. Without the reserve, every
-request would wait until its last moment. Source: Maurer, Fail at scale, ACM Queue 2015 (adaptive
-LIFO).
+"""The reserve in lasting overload for the time that only the client sees.
+
+That is its own scheduling, and the way to the device and back, which took 10 to 30 ms on a busy
+core. Without the reserve, every request would wait until its last moment. Source: Maurer, Fail at
+scale, ACM Queue 2015 (adaptive LIFO).
 """
-MISS_SMOOTHING, OVERLOAD_SHARE = 0.02, 0.05
-"""The weight of a request in the share of misses, and the share from which overload counts as
-lasting.
+MISS_SMOOTHING = 0.02
+"""The weight of one request in the share of misses.
+
+The share spans about 50 requests, and passes OVERLOAD_SHARE at the third miss in a row. With a much
+larger weight, one miss would count as overload.
+"""
+OVERLOAD_SHARE = 0.05
+"""Overload counts as lasting while more than this share of the requests miss their deadline.
+
+Attempts then need CLIENT_RESERVE_S. A much smaller share would shed requests after a stray miss,
+and a much larger one would leave moderate overload without the reserve.
 """
 STALE_SHARE = 0.2
-"""A congested link is not worth a request that has waited for more than this share of its time."""
+"""A congested link is not worth a request that has waited for more than this share of its time.
+
+A newer request is more likely to survive the link's queues. Near 0, hardly any request that has
+waited would be sent. Near 1, the link would carry those that are least likely to be on time.
+"""
 
 
 @dataclass(slots=True)
@@ -91,7 +143,7 @@ def forget_congestion(state: Congestion) -> None:
     state.error_s = state.deviation_s = state.miss_share = 0.0
 
 
-def add_link_time(
+def add_link_time(  # noqa: PLR0917  # numba compiles it
     state: Congestion,
     link_s: float,
     budget_s: float,
@@ -99,10 +151,10 @@ def add_link_time(
     num_in_flight: int,
     at_s: float,
 ) -> None:
-    """Adjust the window to an attempt that has spent `link_s` of the `budget_s` that it had for the
-    link.
+    """Adjust the window to an attempt that has spent `link_s` on the link.
 
-    `jitter_s` is the extra time that it may need even without a queue.
+    `budget_s` is the time that it had for the link. `jitter_s` is the extra time that it may need
+    even without a queue.
     """
     state.base_s = min(state.base_s, link_s)
     if num_in_flight == 1:
@@ -140,7 +192,7 @@ def add_error(state: Congestion, late_s: float) -> None:
     state.error_s += ERROR_SMOOTHING * (late_s - state.error_s)
 
 
-def add_verdict(state: Congestion, is_miss: bool) -> None:
+def add_verdict(state: Congestion, is_miss: bool) -> None:  # noqa: FBT001  # numba compiles it
     """Note whether a request has missed its deadline."""
     state.miss_share += MISS_SMOOTHING * ((1.0 if is_miss else 0.0) - state.miss_share)
 
@@ -158,9 +210,7 @@ def estimate_reserve_s(state: Congestion) -> float:
 
 
 def is_needless_risk(state: Congestion, estimate: Estimate, due_at_s: float) -> bool:
-    """Whether an attempt would be barely on time, on a route that stays busy without it in
-    overload.
-    """
+    """Whether an attempt would be barely on time, in overload, on a route that is busy anyway."""
     lacks_reserve = estimate.expected_at_s + CLIENT_RESERVE_S > due_at_s
     return _is_overloaded(state) and lacks_reserve and estimate.surplus_s > 0
 

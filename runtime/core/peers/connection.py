@@ -1,12 +1,11 @@
-"""The connection to a node that takes work: reachability, telemetry, link estimates and messages to
-send.
+"""The connection to a node that takes work: its reachability, telemetry and link estimates.
 
     this node sends    the peer answers    this node learns
     Ping               Pong                the round-trip time, and the telemetry of the peer and of
                                            the upstream nodes
     Ping with PROBE    Pong                the rate up, while no other payload measures it
-    Work               Result or Failure   the peer's backlog and slowdown, and the rate down if the
-                                           response is large
+    Work               Result or Failure   the peer's backlog and measured slowdown, and the rate
+                                           down if the response is large
 
 Each of these replies has a Receipt, which tells when earlier Work has arrived. That gives the rate
 up without a message of its own.
@@ -46,25 +45,44 @@ from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
 LARGE_PROBE = pack([np.zeros(32 * PROBE_BYTES, dtype=np.uint8)])
+"""A probe that takes long enough to measure a fast link. See RESOLVED_BYTES_PER_S."""
 LARGE_PROBE_EVERY_S = 60.0
+"""The shortest time between two large probes.
+
+Each costs 128 KiB of traffic, and delays the request that waits for it. With a much longer time, a
+link that has become faster would stay underrated.
+"""
 RESOLVED_BYTES_PER_S = 3e5
 """Above this rate, a usual probe takes no longer than a busy device's scheduling delays.
 
-A LAN then looks like 1 MB/s.
+A LAN then looks like 1 MB/s, so the value must be below that. A much lower one would send large
+probes over links that really are slow.
 """
 MAX_TRANSFERS = 1024
-"""Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
+"""The most payloads whose acknowledgements are awaited, because a broken peer may send none.
+
+It equals the largest `max_in_flight`. With far fewer, payloads that are still on the link would be
+missing from the estimate of its queue.
+"""
 LONGEST_ROUND_TRIP_S = 30.0
 """A ping without a reply after this time is lost.
 
-Links may take 10 s each way, longer than the timeout of a peer.
+Links may take 10 s each way, longer than the timeout of a peer, so a much shorter time would never
+measure them. A longer one only keeps more lost pings in memory.
 """
 
 
 class Connection:
-    """The connection to the peer at the address `name`. Its methods return Send instructions.
+    """The connection to a peer. Its methods return Send instructions.
 
     The peer is lost when its connection closes, or when it is silent for too long (heartbeat.py).
+
+    Args:
+        period_s: The time between two heartbeats.
+        timeout_s: The silence after which the peer counts as lost.
+        name: The address of the peer.
+        bytes_of: Counts the bytes of a message on the wire.
+        sender: This node's name in pings, by which the peer chooses the link to emulate.
     """
 
     def __init__(
@@ -75,7 +93,6 @@ class Connection:
         bytes_of: BytesOf = count_sealed_bytes,
         sender: str | None = None,
     ) -> None:
-        """`sender`: this node's name in pings, by which the receiver chooses the link to emulate."""
         self._sender = sender
         self.name = name
         self.estimate = LinkEstimate()
@@ -85,12 +102,12 @@ class Connection:
         self.others_load = 0.0
         """Seconds of work per second that other senders offer to the node, from its last Pong."""
         self.others_shares: tuple[float, ...] = ()
-        """For the node and each one above it, the share of its recent requests that came from other
-        nodes, from the last Pong.
+        """For the node and each one upstream, the share of its recent requests that others sent.
+
+        It comes from the last Pong.
         """
         self.num_others = 0
-        """Number of other nodes that have recently sent the node a heartbeat, from the last Pong.
-        """
+        """How many other nodes have recently sent the node a heartbeat, from the last Pong."""
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         """The recent requests on a shared link, for its contention."""
         self._bytes_of = bytes_of
@@ -109,11 +126,14 @@ class Connection:
         """The link from the node to its cloud, from the last Pong."""
         self.leads_to_cloud = False
         """Whether the node has reported that it is the cloud."""
-        self.pong_at_s = self.reported_at_s = 0.0
-        """When the last Pong has arrived, and the last Pong or receipt."""
+        self.pong_at_s = 0.0
+        """When the last Pong arrived."""
+        self.reported_at_s = 0.0
+        """When the last Pong or receipt arrived."""
         self._leaving: Literal["no", "yes", "released"] = "no"
-        """Whether the node will stop; "released" once it has been told that it has no more work
-        from this node.
+        """Whether the node will stop.
+
+        It is "released" once the node has been told that it has no more work from this one.
         """
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
@@ -146,8 +166,9 @@ class Connection:
         return connection
 
     def resume(self, pong: Pong, round_trip_s: float, at_s: float) -> None:
-        """Make the node usable before the first heartbeat, from a Pong that arrived in another
-        message, such as an Offer.
+        """Make the node usable before the first heartbeat.
+
+        The Pong has arrived inside another message, such as an Offer.
         """
         self._store(pong, at_s)
         link_estimate.on_pong(self.estimate, round_trip_s, was_alone=True)
@@ -158,9 +179,8 @@ class Connection:
     def restart(self, client: int, *, is_guest: bool) -> None:
         """Measure the rate again for a client's new episode.
 
-        Earlier measurements are discarded, unless the client is a guest.
-
-        A guest's episode runs beside other clients, and must not reset what they share.
+        Earlier measurements are discarded, unless the client is a guest. A guest's episode runs
+        beside other clients, and must not reset what they share.
         """
         self.estimate.is_current = False
         self.forget_transfers(client)
@@ -185,7 +205,7 @@ class Connection:
         at_s: float,
         reply_at_s: float = 0.0,
     ) -> Send:
-        """Send a payload. `reply_at_s`: as in `expect_ack`."""
+        """Send a payload, and expect its acknowledgement. See `expect_ack` for `reply_at_s`."""
         size = self._bytes_of(message, payload)
         self.expect_ack(request_id, size, at_s, reply_at_s)
         return Send(
@@ -205,23 +225,35 @@ class Connection:
     def expect_ack(
         self, transfer_id: int, size_bytes: int, at_s: float, reply_at_s: float = 0.0
     ) -> None:
-        """A payload is on the link. `reply_at_s`: that of its Transfer, if it is Work."""
-        self._on_the_way.pop(transfer_id, None)
+        """Record that a payload is on the link.
+
+        Args:
+            transfer_id: The id that its acknowledgement will name.
+            size_bytes: Its size on the wire.
+            at_s: When it was sent.
+            reply_at_s: For Work, whose acknowledgement comes with a later message: when that
+                message is expected. 0 for other payloads.
+        """
+        self._on_the_way.pop(transfer_id, None)  # so that a reused id moves to the end
         self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, reply_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
-            del self._on_the_way[next(iter(self._on_the_way))]
+            oldest_id = next(iter(self._on_the_way))
+            del self._on_the_way[oldest_id]
 
     def watch_congestion(self, transfer_id: int, budget_s: float, num_in_flight: int) -> None:
-        """Let a payload that was just sent adjust the window.
+        """Let a payload that was just sent adjust the congestion window when it is acknowledged.
 
-        The arguments are those of its Transfer.
+        Args:
+            transfer_id: The id of the payload.
+            budget_s: Its request's deadline, minus the time that the request needs on machines.
+            num_in_flight: The attempts on its route, itself included.
         """
         transfer = self._on_the_way[transfer_id]
         transfer.budget_s = budget_s
         transfer.num_in_flight = num_in_flight
 
     def count_job(self, num_bytes: int, at_s: float) -> None:
-        """A request wants to use a link that several devices share."""
+        """Count a request that wants to use a link that several devices share."""
         wait_s = link_estimate.estimate_until_sent_s(self.estimate, self.list_transfers(), at_s)
         contention.add_job(self._jobs, wait_s + num_bytes / self.estimate.rate_bytes_per_s, at_s)
 
@@ -239,9 +271,8 @@ class Connection:
 
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if not self.list_transfers() and heartbeat.take_probe(
-            beat, self.estimate, self.num_others, at_s
-        ):
+        is_link_idle = not self.list_transfers()
+        if is_link_idle and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
             sends.append(self.probe(at_s))
         return sends
 
@@ -255,18 +286,28 @@ class Connection:
 
         After an idle time the last report counts as current, because there is no better guess.
         """
-        if heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s) and self.is_reachable:
+        was_idle = heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s)
+        if was_idle and self.is_reachable:
             self.pong_at_s = self.reported_at_s = at_s
 
     def _ping(self, at_s: float) -> Send:
-        # Forget lost pings. The dictionary has the oldest first.
-        while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
-            del self._pinged[next(iter(self._pinged))]
+        """Send a heartbeat, and remember when, to measure the round trip."""
+        self._forget_lost_pings(at_s)
         self._sequence += 1
-        self._pinged[self._sequence] = (at_s, not self.list_transfers())
+        is_alone = not self.list_transfers()
+        self._pinged[self._sequence] = (at_s, is_alone)
+
         for transfer in self._on_the_way.values():  # the Pong will acknowledge it
             transfer.reply_at_s = min(transfer.reply_at_s, at_s + 2 * self.estimate.delay_s)
         return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
+
+    def _forget_lost_pings(self, at_s: float) -> None:
+        while self._pinged:
+            oldest = next(iter(self._pinged))
+            sent_at_s, _ = self._pinged[oldest]
+            if at_s - sent_at_s <= LONGEST_ROUND_TRIP_S:
+                return
+            del self._pinged[oldest]
 
     def probe(self, at_s: float, payload: Payload = PROBE) -> Send:
         """Send a ping with a payload to measure the rate.
@@ -278,14 +319,13 @@ class Connection:
         return self.send_payload(-self._sequence, ping, payload, at_s)
 
     def take_large_probe(self, wanted_bytes_per_s: float, at_s: float) -> bool:
-        """Whether to send LARGE_PROBE now, because usual probes cannot tell whether the link has
-        this rate.
+        """Whether to send LARGE_PROBE now. If so, it counts as sent.
+
+        It is needed when usual probes cannot tell whether the link has the wanted rate.
         """
         is_unclear = RESOLVED_BYTES_PER_S < self.estimate.rate_bytes_per_s < wanted_bytes_per_s
-        if (
-            not (is_unclear and self.takes_work)
-            or at_s < self._large_probe_at_s + LARGE_PROBE_EVERY_S
-        ):
+        is_due = at_s >= self._large_probe_at_s + LARGE_PROBE_EVERY_S
+        if not (is_unclear and self.takes_work and is_due):
             return False
         self._large_probe_at_s = at_s
         return True
@@ -293,7 +333,7 @@ class Connection:
     # ------------------------------------------------------------ receiving
 
     def note_message(self, at_s: float) -> None:
-        """A message from the node arrived, so it is reachable."""
+        """Record that a message from the node has arrived, so that it is reachable."""
         if not self.heartbeat.is_reachable:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
             if self.pong_at_s > 0:  # after a silence, whose pings are answered late
@@ -303,9 +343,10 @@ class Connection:
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
 
     def note_change(self, event: ConnectionChanged) -> None:
-        """A new connection is pinged at once.
+        """Follow a change that the socket reports.
 
-        The node is lost with its connection, and not silent while a large message arrives.
+        A new connection is pinged at once. The node is lost when its connection closes, and does
+        not count as silent while a large message is moving.
         """
         match event.change:
             case "opened":
@@ -319,15 +360,10 @@ class Connection:
                 heartbeat.on_progress(self.heartbeat, self.estimate, event.at_s)
 
     def mark_lost(self, reason: str) -> None:
-        """The node is unreachable until something arrives from it."""
+        """Treat the node as unreachable until something arrives from it."""
         if self.is_reachable:
-            self._notes.append(
-                Note(
-                    text="a node is lost",
-                    details={"node": self._shown_name, "reason": reason},
-                    level="warning",
-                )
-            )
+            details = {"node": self._shown_name, "reason": reason}
+            self._notes.append(Note(text="a node is lost", details=details, level="warning"))
             self._was_lost = True
 
         self.takes_work = False
@@ -340,7 +376,7 @@ class Connection:
         return was_lost
 
     def on_leaving(self) -> None:
-        """The node will stop. It finishes the work that it has."""
+        """Give the node no more work, because it will stop. It finishes the work that it has."""
         if self._leaving == "no":
             self._leaving = "yes"
             self.takes_work = False
@@ -384,6 +420,7 @@ class Connection:
             del self._on_the_way[next(iter(self._on_the_way))]
 
     def _store(self, pong: Pong, at_s: float) -> None:
+        """Keep the telemetry in a Pong, and what it says about the node's other users."""
         self.last_telemetry = pong.nodes
         self.servers = {node.tier: node for node in pong.nodes}
         self.leads_to_cloud = bool(pong.nodes) and pong.nodes[0].tier == "cloud"
@@ -420,9 +457,9 @@ class Connection:
         return empty_at_s
 
     def on_ack(self, transfer_id: int, at_s: float) -> None:
-        """The node has received the payload.
+        """Measure the link's rate with the acknowledgement of a payload.
 
-        `at_s`: when an immediate acknowledgement came, or would have come.
+        `at_s` is when an immediate acknowledgement came, or would have come.
         """
         transfer = self._on_the_way.pop(transfer_id, None)
         if transfer is not None and at_s >= transfer.sent_at_s:
@@ -451,7 +488,7 @@ class Connection:
 
     @property
     def is_reachable(self) -> bool:
-        """Whether the node is connected and has not been silent for too long, as `tick` found last."""
+        """Whether the node is connected, and was not silent for too long at the last `tick`."""
         return self.heartbeat.is_reachable
 
     @property
@@ -460,7 +497,7 @@ class Connection:
         return self.estimate.congestion.window < math.inf
 
     def get_telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
-        """Latest telemetry of the node and of those above it, with its current age.
+        """Latest telemetry of the node and of those upstream of it, with its current age.
 
         The result is empty if the node takes no work.
         """
@@ -485,43 +522,40 @@ class Connection:
     def find_other_version(
         self, model: str, version: str, *, with_cloud: bool
     ) -> NodeTelemetry | None:
-        """The first node on this way that has reported another version of the model.
+        """The first node on this route that has reported another version of the model.
 
-        `with_cloud`: whether the cloud counts.
+        The cloud counts only if `with_cloud` is true.
         """
         for node in self.last_telemetry:
-            if (
-                node.versions.get(model) != version
-                and node.lacks(model, version)
-                and (with_cloud or node.tier != "cloud")
-            ):
+            if node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
                 return node
         return None
 
     def view_link(self, at_s: float) -> LinkView:
         """The link to the node."""
         link = self.estimate
-        outstanding_bytes = overdue_s = 0.0
+        outstanding_bytes = 0.0
+        overdue_s = 0.0
         if self._on_the_way or self.on_same_link:
             outstanding_bytes, overdue_s = link_estimate.expect_queue(
                 link, self.list_transfers(), at_s
             )
 
+        mean_jobs = contention.compute_mean_jobs(self._jobs, at_s) if self._jobs.number else 0.0
+        response_s = link_estimate.get_recent_response_s(link, at_s) if link.response_s else 0.0
         return LinkView(
             rate_bytes_per_s=link.rate_bytes_per_s,
             delay_s=link.delay_s,
             outstanding_bytes=outstanding_bytes,
             age_s=link_estimate.compute_age_s(link, at_s),
             overdue_s=overdue_s,
-            mean_jobs=self._jobs.number and contention.compute_mean_jobs(self._jobs, at_s),
+            mean_jobs=mean_jobs,
             response_bytes=link.response_bytes,
-            response_s=link.response_s and link_estimate.get_recent_response_s(link, at_s),
+            response_s=response_s,
         )
 
     def list_link_views(self, at_s: float) -> list[LinkView]:
-        """The link to the node, then the reported link to its cloud, with the current age of their
-        estimates.
-        """
+        """The link to the node, then the reported link to its cloud, each with its current age."""
         views = [self.view_link(at_s)]
         for link in self.links[:1]:
             age_s = link.age_s + at_s - self.pong_at_s + self.estimate.delay_s

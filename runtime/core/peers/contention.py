@@ -29,12 +29,14 @@ In simulated fleets, 4 and 16 were within 2 %, and 1 cost up to 10 % more.
 PRESENT_WEIGHT = 0.2
 """Weight of the jobs that wait now, beside the mean.
 
-Without them, simulated fleets cost up to 4 % more.
+Without them, simulated fleets cost up to 4 % more. With a weight near 1, the queue price would
+follow every fluctuation of the queue.
 """
 WINDOW_PERIODS = 2.0
 """Length of a window in which nodes are counted, in periods of heartbeats.
 
-An idle node sends so few that it rarely counts.
+With two periods, each window has a heartbeat of every busy node, even if one is delayed. An idle
+node sends so few that it rarely counts, which a much longer window would change.
 """
 
 
@@ -72,7 +74,7 @@ def compute_others_share(of_all: RecentJobs, own: RecentJobs, at_s: float) -> fl
 
 @dataclass(slots=True)
 class NodeCount:
-    """The different nodes that have sent a heartbeat in this window of time, and in the one before."""
+    """The different nodes that have sent a heartbeat in this time window, and in the one before."""
 
     window_s: float
     window: int = 0
@@ -99,7 +101,7 @@ def count_others(count: NodeCount) -> int:
     return max(count.number, count.number_before, 1) - 1
 
 
-def compute_contention(
+def compute_contention(  # noqa: PLR0917  # numba compiles it
     edge_share: float,
     cloud_share: float,
     edge_jobs: float,
@@ -124,8 +126,9 @@ def compute_contention(
 def expect_free_at_s(
     backlog_s: float, reported_at_s: float, others_load: float, at_s: float
 ) -> float:
-    """When a server will have done its reported backlog, and the `others_load` seconds per second
-    that others have added since.
+    """When a server will have done its reported backlog, and what others have added since.
+
+    Others add `others_load` seconds of work each second.
     """
     return reported_at_s + backlog_s + (at_s - reported_at_s) * min(1.0, others_load)
 

@@ -1,5 +1,4 @@
-"""A node's view of those below it: which nodes send it pings, and how much work each of them
-offers.
+"""A node's view of the downstream nodes: which of them send pings, and how much work they offer.
 
 A downstream node sends a Ping as its heartbeat, and sometimes a large second one, a probe, to
 measure its link. The Pong tells it three things about the other nodes (contention.py), so that it
@@ -30,20 +29,28 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PRESENT_S = 1.0
-"""A node that will stop waits this long for the next ping of a downstream node, from when that is
-due.
+"""How long a node that will stop waits for a downstream node's ping, from when that is due.
+
+With a much shorter wait, it could stop while a slow node still sends work. With a much longer one,
+a node that has gone would delay the stop.
 """
 MAX_ARRIVALS = 256
-"""Most acknowledgements that wait for a receipt."""
-SHORTEST_COUNT = 0.75
-"""Shortest time over which a load is measured, in heartbeat periods.
+"""The most acknowledgements that wait for one node's next receipt.
 
-Extra pings follow bursts of work, and would overstate it.
+It bounds the size of a receipt, and equals the most attempts that a device has in flight to a
+server (`MAX_WINDOW`). Work beyond it is not acknowledged.
+"""
+SHORTEST_COUNT = 0.75
+"""The shortest time over which a load is measured, in heartbeat periods.
+
+Extra pings follow bursts of work, and would overstate it. The value is below 1 so that a regular
+ping that comes a little early still counts.
 """
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods.
 
-If it reconnects, it has a new id.
+If it reconnects, it has a new id, so old entries would otherwise accumulate. A time near one period
+would remove idle nodes that are still there.
 """
 
 
@@ -61,14 +68,13 @@ class _Node:
     """Its local ids of the Work that is not acknowledged yet, with the times of arrival."""
     others_load: float = 0.0
     window: int = -1
-    """The number of the time window in which it was last counted, so that it counts once in each.
-    """
+    """The number of the time window in which it was last counted, so that it counts only once."""
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
 
 class Downstream:
-    """The nodes below and their work.
+    """The downstream nodes and their work.
 
     A peer must be registered before the values of its Pong are computed.
     """
@@ -123,7 +129,7 @@ class Downstream:
         return arrivals
 
     def count_work(self, peer: bytes, work_s: float, backlog_s: float, at_s: float) -> None:
-        """A node or a client has offered work of this expected duration, which finds this backlog."""
+        """Count offered work that takes `work_s`, and waits behind `backlog_s`."""
         self._offered_s += work_s
         if (node := self._nodes.get(peer)) is not None:
             node.counted_s += work_s
@@ -132,15 +138,11 @@ class Downstream:
             contention.add_job(node.jobs, stay_s, at_s)
 
     def compute_others_share(self, peer: bytes, at_s: float) -> float:
-        """Share of the recent jobs that came from nodes other than this registered one, for its
-        Pong.
-        """
+        """The share of the recent jobs that came from other nodes than this registered one."""
         return contention.compute_others_share(self.jobs, self._nodes[peer].jobs, at_s)
 
     def count_others(self, peer: bytes, at_s: float) -> int:
-        """Count the heartbeat of a registered node, and return the number of other active nodes for
-        its Pong.
-        """
+        """Count a registered node's heartbeat, and return the number of other active nodes."""
         node = self._nodes[peer]
         node.window = contention.count_node(self._count, node.window, at_s)
         return contention.count_others(self._count)
@@ -153,16 +155,14 @@ class Downstream:
                 node.jobs = RecentJobs(self.jobs.memory_s)
 
     def measure_others_load(self, peer: bytes, at_s: float, *, is_probe: bool) -> float:
-        """Seconds of work per second that others have offered since a registered node's last
-        heartbeat, for its Pong.
+        """The seconds of work per second that others have offered since a node's last heartbeat.
 
-        A probe follows a heartbeat at once, so it gets the same value.
+        The node must be registered. A probe follows a heartbeat at once, so it gets the same value.
         """
         node = self._nodes[peer]
-        if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT * self._period_s:
-            node.others_load = max(0.0, self._offered_s - node.counted_s) / (
-                at_s - node.counted_at_s
-            )
+        elapsed_s = at_s - node.counted_at_s
+        if not is_probe and elapsed_s >= SHORTEST_COUNT * self._period_s:
+            node.others_load = max(0.0, self._offered_s - node.counted_s) / elapsed_s
             node.counted_at_s = at_s
             node.counted_s = self._offered_s
         return node.others_load
@@ -181,8 +181,9 @@ class Downstream:
         self._nodes.pop(peer, None)
 
     def is_needed(self, at_s: float) -> bool:
-        """Whether a downstream node may still send work: it has pinged lately, and has not
-        confirmed that this node may stop.
+        """Whether a downstream node may still send work.
+
+        That is one that has pinged lately, and has not confirmed that this node may stop.
         """
         return any(
             not node.is_released and at_s - node.pinged_at_s < self._period_s + PRESENT_S

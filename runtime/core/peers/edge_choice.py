@@ -19,7 +19,7 @@ The table is a `Peers`. A peer's `name` is its address, and an empty name stands
 Addresses of one process are aliases.
 
     by_name    all known edges
-    above      the home edge
+    upstream   the home edge
     further    the other edges that get requests
     routes     `upstream` and `further`
     active     `routes`, and former edges that still hold requests
@@ -59,40 +59,53 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, RouteReport
 
 ASK_S = 0.5
-"""Time between two offer queries to each edge.
+"""The time between two offer queries to each edge.
 
-At the start, also the wait for the first edge of the configuration.
+At the start, it is also the wait for the first edge of the configuration. A much shorter time would
+cost traffic. With a much longer one, a device would change edges by outdated offers.
 """
 SETTLED_ASK_S = 5.0
 """Replaces ASK_S while a device has only one edge, whose heartbeats show no change.
 
-An edge announces its move unasked.
+It can be long, which saves the device periodic work, because an edge announces its move unasked.
 """
 MAX_UNANSWERED = 3
-"""Questions without a reply after which an edge counts as silent.
+"""The number of queries without a reply after which an edge counts as silent.
 
-The edge in use has heartbeats instead (connection.py).
+At 1, one slow reply would rule out a working edge. With many more, a device could change to an edge
+that has long gone. The edge in use has heartbeats instead (connection.py).
 """
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
-"""An offer, or a question for one, that is older than this no longer shows that its sender is
-there.
+"""An offer, or a query for one, that is older than this no longer shows that its sender is there.
+
+That is the time after which a silent edge is noticed.
 """
 MAX_NOTED = 100
-"""Most unusable edges that are logged. Anybody can announce more, and could fill the disk."""
+"""The most unusable edges that are logged.
+
+Anybody can announce more, and could fill the disk. It is several times the number of edges that a
+device keeps (MAX_EDGES), so that a real site does not reach it.
+"""
 SMALL_WORK_S = 1e-3
+"""The compute time of the imagined request by which edges are ranked.
+
+It is small so that the round trip and the backlog decide.
+"""
 UNTRUSTED = "its key lacks the role edge"
 
 
 class EdgeChoice:
     """Fills the table of a device's peers, and chooses the upstream node.
 
-    `versions`: the device's models -> their versions.
-
-    `listed`: addresses in the configuration, the preferred first. `trusts`: whether the device may
-    send data to another address. If the connection of `peers` has a name, the listed edges are used
-    at once, whatever they offer.
-    `link_to`: the name of the link to an edge of that name; None if the device uses only one edge
-    at a time.
+    Args:
+        name: The name of the device.
+        versions: The device's models -> their versions.
+        peers: The table. If its connection has a name, the listed edges are used at once, whatever
+            they offer.
+        listed: The addresses in the configuration, the preferred first.
+        trusts: Says whether the device may send data to an address that is not listed.
+        link_to: Gives the name of the link to the edge of a name. None if the device uses only one
+            edge at a time.
     """
 
     def __init__(
@@ -102,6 +115,7 @@ class EdgeChoice:
         peers: Peers,
         listed: Sequence[str],
         trusts: Callable[[str], bool],
+        *,
         link_to: Callable[[str], str] | None = None,
     ) -> None:
         assert peers.upstream is not None, "a device with edges has a connection"
@@ -128,9 +142,7 @@ class EdgeChoice:
         self._settled_until_s = 0.0
         """Until when a settled device skips them."""
         self._patient_until_s = math.inf
-        """Until when a device that has just started waits for its preferred edge, although another
-        one is ready.
-        """
+        """Until when a starting device waits for its preferred edge, although another is ready."""
         peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
         if link_to is not None and self._preset_address:
             for address in self._listed[1:]:  # the first is the home edge
@@ -177,8 +189,9 @@ class EdgeChoice:
         self._ask_at_s = self._update_at_s = self._settled_until_s = at_s
 
     def _is_settled(self, at_s: float) -> bool:
-        """Whether there is nothing to choose or to learn: the only edge works, is trusted, and has
-        the models of its last offer.
+        """Whether there is nothing to choose or to learn.
+
+        That holds if the only edge works, is trusted, and has the models of its last offer.
         """
         edge = self._current
         up = edge.connection
@@ -259,13 +272,8 @@ class EdgeChoice:
             reason = self._find_refusal(edge)
             if reason and (edge.name, reason) not in self._noted and len(self._noted) < MAX_NOTED:
                 self._noted.add((edge.name, reason))
-                out.append(
-                    Note(
-                        text="an edge cannot be used",
-                        details={"edge": edge.name.decode(), "reason": reason},
-                        level="warning",
-                    )
-                )
+                details = {"edge": edge.name.decode(), "reason": reason}
+                out.append(Note(text="an edge cannot be used", details=details, level="warning"))
 
         if at_s >= self._ask_at_s:
             self._settled_until_s = at_s + SETTLED_ASK_S
@@ -297,9 +305,7 @@ class EdgeChoice:
         return edge.name in self._listed or self._trusts(edge.name.decode())
 
     def _update_trust(self, edge: Peer) -> Peer:
-        """Update whether the edge is trusted, which may change while the device runs, and return
-        the edge.
-        """
+        """Update whether an edge is trusted, which may change at any time, and return the edge."""
         edge.is_trusted = self._is_trusted(edge)
         if not edge.is_trusted:
             edge.is_open = edge.answers = False
@@ -344,11 +350,8 @@ class EdgeChoice:
             is_usable = self._is_ready(edge) and not edge.successor
             # A listed edge may be in use before its first offer, so the lack of an offer does not
             # remove it.
-            if (
-                edge in peers.further
-                and not is_usable
-                and (edge.offer is not None or not edge.is_trusted)
-            ):
+            awaits_first_offer = edge.offer is None and edge.is_trusted
+            if edge in peers.further and not is_usable and not awaits_first_offer:
                 peers.remove_route(edge)
                 out += edge.connection.take_notes()
             elif is_usable and not any(same in peers.routes for same in self._list_aliases(edge)):
@@ -375,9 +378,7 @@ class EdgeChoice:
                 ]
 
     def _begin(self, edge: Peer, at_s: float) -> list[Instruction]:
-        """Make an edge usable at once with the telemetry in its offer, and tell it that this device
-        uses it.
-        """
+        """Make an edge usable at once with its offer's telemetry, and tell it that it is used."""
         if edge.offer is None:
             return []
         edge.connection.resume(edge.offer.load, edge.round_trip_s, at_s)
@@ -390,9 +391,7 @@ class EdgeChoice:
         return [note, *self._ask(edge, at_s)]
 
     def _release_former(self) -> list[Instruction]:
-        """Stop the heartbeats to former edges that hold no more requests, and tell them that the
-        device has left.
-        """
+        """Leave the former edges that hold no more requests: tell them, and stop the heartbeats."""
         done = [
             edge
             for edge in self._peers.active
@@ -442,8 +441,10 @@ class EdgeChoice:
         return None
 
     def _rank(self, edge: Peer) -> tuple[bool, int, int, float]:
-        """Edges that have not moved first; then by the list; then those with a cloud; then by round
-        trip and backlog.
+        """The sort key of an edge, which is lowest for the best one.
+
+        Edges that have not moved come first. Then the order of the list counts, then whether an
+        edge has a cloud, and last its round trip and backlog.
         """
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
@@ -521,12 +522,13 @@ class EdgeChoice:
         if not nodes:
             return RouteReport(edge=name, state=state, num_sent=edge.num_sent)
 
+        # The measured slowdown for the device's first model; 0 if it is unknown.
+        first_version = next(iter(self._versions.values()), "")
+        measured_slowdown = nodes[0].get_slowdown(first_version) or 0.0
         return RouteReport(
             edge=name,
             state=state,
-            # The slowdown for the device's first model; 0 if it is unknown.
-            slowdown=nodes[0].time_factor
-            * (nodes[0].get_slowdown(next(iter(self._versions.values()), "")) or 0.0),
+            slowdown=nodes[0].time_factor * measured_slowdown,
             cores=nodes[0].cores,
             backlog_s=nodes[0].backlog_s,
             rate_bytes_per_s=edge.connection.estimate.rate_bytes_per_s if state == IN_USE else 0.0,
@@ -539,9 +541,11 @@ class EdgeChoice:
             return IN_USE
         if not edge.answers:
             return SILENT if edge.is_trusted else UNTRUSTED
-        return self._find_refusal(edge) or (
-            "stopping" if edge.is_leaving else "moved" if edge.successor else READY
-        )
+        if refusal := self._find_refusal(edge):
+            return refusal
+        if edge.is_leaving:
+            return "stopping"
+        return "moved" if edge.successor else READY
 
 
 def _estimate_response_s(edge: Peer) -> float:

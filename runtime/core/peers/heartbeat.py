@@ -25,17 +25,31 @@ from drlctl.runtime.core.peers.link_estimate import (
 from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
-QUIET_PERIODS, HURRIED = 2, 4
-"""After a silence of QUIET_PERIODS periods, pings are sent HURRIED times as often.
+QUIET_PERIODS = 2
+"""After a silence of this many periods, pings are sent HURRIED times as often.
 
-Each gives TCP a reason to repeat a lost packet.
+One period of silence is normal between two Pongs. After 3.2 periods, the default timeout, the peer
+is lost already.
+"""
+HURRIED = 4
+"""How many times as often pings are sent after such a silence.
+
+Each gives TCP a reason to repeat a lost packet, so several should fit in the time that is left
+before the timeout. Many more would only add to the queue of a slow link.
 """
 BUSY_REQUESTS = 4.0
-"""A device is busy while it has more requests than this in half of `idle_after_s`, as an
-exponential average.
+"""A device is busy while it has more requests than this in half of `idle_after_s`.
+
+The count is an exponential average, and only a busy device pings in every period. With a much
+smaller number, a device with rare requests would spend most of its traffic on pings. With a much
+larger one, a device in regular use would decide on old reports.
 """
 PINGS_PER_PROBE = 5
-"""Pings per probe while the connection rests. A probe takes about as many bytes as these pings."""
+"""The number of pings per probe while the connection rests.
+
+A probe takes about as many bytes as these pings. With fewer, probes would dominate the traffic of a
+resting device. With many more, its rate estimate would grow old.
+"""
 
 
 @dataclass(slots=True)
@@ -155,8 +169,9 @@ def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
 
 
 def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> float:
-    """Time between pings for a device that is not idle: about four gaps between requests, or 0 (no
-    rest) while it is busy.
+    """The time between pings for a device that is not idle.
+
+    It is about four gaps between requests, or 0 (no rest) while the device is busy.
     """
     if at_s <= busy_until_s:
         return 0.0

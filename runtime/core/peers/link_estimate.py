@@ -1,5 +1,4 @@
-"""Estimates of a link's delay and of its rates up and down, from the times of pings,
-acknowledgements and answers.
+"""Estimates of a link's delay and rates, from the times of pings, acknowledgements and responses.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements
 (runtime/transport/rate_filter.py). There are three round trips. `2 * delay_s` serves the estimates
@@ -30,44 +29,88 @@ from drlctl.runtime.transport.rate_filter import (
 )
 
 PROBE_BYTES = 4096
-"""Size of a probe, which is sent only to measure the rate.
+"""The size of a probe, which is sent only to measure the rate.
 
-One or two packets tell little. A payload of this size or more is large.
+One or two packets tell little, and a much larger probe would block a slow link. A payload of this
+size or more counts as large.
 """
-RETEST_AFTER_S, RETEST_FACTOR = 0.1, 2.0
-"""A slow transfer is a reason to avoid the link for this time, plus this multiple of its own."""
+RETEST_AFTER_S = 0.1
+"""A slow transfer is a reason to avoid the link for this time, plus RETEST_FACTOR times its own.
+
+With a much longer time, one stall would keep requests off a working link. With a much shorter one,
+a measurement would expire before the next request could use it.
+"""
+RETEST_FACTOR = 2.0
+"""The multiple of a transfer's own time, up to CURRENT_S, that is added to RETEST_AFTER_S.
+
+A slower link is thus tested less often. Near 0, the tests alone would keep it busy.
+"""
 PROBE_AFTER_S = 5.0
-"""A rate estimate older than this is measured again with a probe, if the link is idle."""
+"""A rate estimate older than this is measured again with a probe, if the link is idle.
+
+A much shorter time would cost traffic and radio energy. With a much longer one, a policy that
+avoids a slow link would be slow to see it recover.
+"""
 CONFIRM_AFTER_S = 0.25
-"""Replaces PROBE_AFTER_S after a sudden drop of the rate, because policies avoid a link for as long
-as it seems slow.
+"""Replaces PROBE_AFTER_S after a sudden drop of the rate.
+
+It is short because one lost packet can look like a drop, and policies avoid a link for as long as
+it seems slow.
 """
 UNKNOWN_RATE_BYTES_PER_S = 1e6
 """Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
 UNKNOWN_AGE_S = 1e3
+"""The age of an estimate that was never measured: far too old to trust, but finite for policies."""
 DELAY_MEMORY = 0.05
-"""How fast the shortest round trip moves towards longer ones, per ping."""
+"""How fast the shortest round trip moves towards longer ones, per ping.
+
+At 0, the estimate would never follow a route that has become longer. With a much larger value,
+jitter and other senders' queues would count as delay.
+"""
 EMPTY_FACTOR = 1.25
-"""A ping within this multiple of the shortest round trip has met no queue."""
+"""A ping within this multiple of the shortest round trip has met no queue.
+
+It ends a pause for congestion. At 1, jitter would keep almost any ping from doing so. A much larger
+multiple would end pauses while the queue is still there.
+"""
 JITTER_S = 0.05
-"""A small payload can take this long on a fast link, so that is no reason for a probe."""
-PACKET_BYTES, SCHEDULING_S = 1500, 0.1
-"""A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas),
-which says nothing of the rate.
+"""A small payload can take this long on a fast link, so that is no reason for a probe.
+
+With a much shorter time, jitter would cause probes. With a much longer one, small payloads would
+not reveal a drop of the rate.
+"""
+PACKET_BYTES = 1500
+"""A payload of up to this size counts as a single packet. It is the MTU of Ethernet."""
+SCHEDULING_S = 0.1
+"""A busy or throttled host can delay a packet this long, which says nothing of the rate.
+
+It is the default period of Linux's CPU quotas.
 """
 LARGE_LASTS_S = 10.0
-"""A payload that is smaller than a probe counts only if there was no larger one for this long."""
+"""A payload that is smaller than a probe counts only if there was no larger one for this long.
+
+It is longer than PROBE_AFTER_S, so that small payloads, which tell little, do not count between two
+probes. With a much longer time, they could not correct an outdated rate.
+"""
 RESPONSE_LASTS = 20.0
 """A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times.
 
-Then a request may try a slow link again.
+Then a request may try a slow link again, so such tries occupy it for at most about 5 % of the time.
+With a much larger number, a link that has recovered would stay unused.
 """
 CLOCK_DRIFT = 5e-4
-"""Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP
-(RFC 5905).
+"""The largest relative difference between the speeds of two clocks.
+
+It is 500 ppm, the frequency limit of NTP (RFC 5905). With too small a value, drift would look like
+a queue on the downlink, and with too large a value a queue would look like drift.
 """
-MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
-"""Weights of a new time. Source: RFC 6298, 2011, section 2."""
+MEAN_SMOOTHING = 1 / 8
+"""The weight of a new time in a mean. Source: RFC 6298, 2011, section 2."""
+DEVIATION_SMOOTHING = 1 / 4
+"""The weight of a new time in a mean deviation. Source: RFC 6298, 2011, section 2.
+
+The means of large responses use it too.
+"""
 
 
 @dataclass(slots=True)
@@ -94,9 +137,7 @@ class LinkEstimate:
     """The rate up, as `filter` estimated it at `measured_at_s`."""
     measured_at_s: float = -math.inf
     is_current: bool = False
-    """False while the rate must be measured again: in a new episode, after a pause and after an
-    outage.
-    """
+    """False while the rate must be measured again: in a new episode, or after a pause or outage."""
     has_dropped: bool = False
     """Whether the rate seems to have dropped: a payload took more than twice as long as expected.
 
@@ -116,8 +157,7 @@ class LinkEstimate:
     last_bytes: float = 1.0
     """Size of the last acknowledged payload."""
     last_s: float = 0.0
-    """Its sending time: at the filter's rate if it was a sample for the filter, else as measured.
-    """
+    """Its sending time: at the filter's rate if it was a sample for it, else as measured."""
     large_at_s: float = -math.inf
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
@@ -249,7 +289,7 @@ def on_abandon(link: LinkEstimate, response_s: float, at_s: float) -> None:
     link.abandoned_until_s = max(link.abandoned_until_s, at_s) + response_s
 
 
-def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
+def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:  # noqa: FBT001  # numba compiles it
     """A ping was answered. `was_alone`: whether no payload was on the link before it."""
     round_trip_s = max(round_trip_s, 0.0)
     if was_alone:
@@ -305,8 +345,9 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
 
 
 def doubt_downlink(link: LinkEstimate, at_s: float) -> None:
-    """Only a large response can measure the downlink, so an old estimate improves until one is
-    tried.
+    """Halve an outdated estimate of a response's sending time.
+
+    Only a large response can measure the downlink, so the estimate improves until one is tried.
     """
     if _is_outdated(link.response_s, link.answered_at_s, at_s):
         link.response_s /= 2

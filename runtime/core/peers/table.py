@@ -34,13 +34,15 @@ from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.transport.codecs.payload import Payload
 
 MAX_ABANDONED = 4096
-"""Most abandoned request ids that are remembered: four times the largest `max_in_flight`."""
+"""The most abandoned request ids that are remembered: four times the largest `max_in_flight`.
+
+With far fewer, an id could be forgotten while its late reply is still on the way, and that reply
+could be taken for the response to a new request with the same id.
+"""
 
 
 class RouteLoad(msgspec.Struct):
-    """The expected backlogs of a route's servers, and what this node's unfinished attempts need of
-    them.
-    """
+    """The expected backlogs of a route's servers, and this node's own unfinished work on them."""
 
     edge_s: float = 0.0
     cloud_s: float = 0.0
@@ -58,8 +60,9 @@ class Peer:
     """What a node knows about one peer."""
 
     connection: Connection
-    """Whether it is reachable, the speed of its link, and its latest reports: backlog, slowdown and
-    versions of models.
+    """Whether it is reachable, the speed of its link, and its latest reports.
+
+    The reports have its backlog, its measured slowdown and its versions of models.
     """
     attempts: dict[int, Attempt] = field(default_factory=dict)
     """The unfinished attempts that it has, or will get after this node's own stages, by local id.
@@ -98,8 +101,9 @@ class Peer:
     name: bytes = field(init=False)
     """Its address, which identifies it in `Peers.by_name` and `Attempt.route`."""
     label: str = field(init=False)
-    """The name of the peer's route: the name in its offer, or its address if that name is unknown
-    or ambiguous.
+    """The name of the peer's route.
+
+    It is the name in its offer, or its address if that name is unknown or ambiguous.
     """
 
     def __post_init__(self) -> None:
@@ -114,24 +118,35 @@ class Peer:
         return (self.offer.moved_to or "").encode()
 
     def expect_load(self, request: Request, at_s: float) -> RouteLoad:
-        """The servers' last reports, plus the attempts that those cannot contain, minus the work
-        done since, as a request finds them.
+        """The load that a request would find on this route.
+
+        A server's backlog is its last report, plus the attempts that the report cannot contain,
+        minus the work done since. Late work and the attempts that the request overtakes do not
+        count.
         """
         up = self.connection
         load = RouteLoad()
+        edge_at_s = up.reported_at_s
+        edge_free_at_s = 0.0
         edge = up.servers.get("edge")
-        cloud = up.servers.get("cloud")
-        edge_free_at_s = cloud_free_at_s = cloud_at_s = patient_edge_s = patient_cloud_s = 0.0
         if edge is not None:
             edge_free_at_s = contention.expect_free_at_s(
-                edge.backlog_s, up.reported_at_s, up.others_load, at_s
-            )
-        if cloud is not None:
-            cloud_at_s = up.date_report(cloud)
-            cloud_free_at_s = contention.expect_free_at_s(
-                cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s
+                edge.backlog_s, edge_at_s, up.others_load, at_s
             )
 
+        cloud_at_s = 0.0
+        cloud_free_at_s = 0.0
+        cloud = up.servers.get("cloud")
+        if cloud is not None:
+            cloud_at_s = up.date_report(cloud)
+            # Only the peer itself reports the load of its other users.
+            others_load = up.others_load if up.leads_to_cloud else 0.0
+            cloud_free_at_s = contention.expect_free_at_s(
+                cloud.backlog_s, cloud_at_s, others_load, at_s
+            )
+
+        patient_edge_s = 0.0
+        patient_cloud_s = 0.0
         downlink_free_at_s = up.estimate.answered_at_s
         for attempt in self.attempts.values():
             if attempt.request.is_late:
@@ -140,27 +155,26 @@ class Peer:
             if request.overtakes(attempt.request):
                 patient_edge_s = max(patient_edge_s, estimate.edge_load_s)
                 patient_cloud_s = max(patient_cloud_s, estimate.cloud_load_s)
-                edge_free_at_s -= estimate.edge_load_s * (
-                    attempt.acknowledged_at_s <= up.reported_at_s
-                )
-                cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
+                edge_free_at_s -= _get_reported_s(attempt, estimate.edge_load_s, edge_at_s)
+                cloud_free_at_s -= _get_reported_s(attempt, estimate.cloud_load_s, cloud_at_s)
                 continue
 
             downlink_free_at_s = (
                 max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
             )
-            there_at_s = min(estimate.arrives_at_s, at_s)
             if attempt.plan.has_stages[EDGE]:
                 load.num_on_edge += 1
                 load.own_edge_s += estimate.edge_load_s
-                if attempt.acknowledged_at_s > up.reported_at_s:
-                    edge_free_at_s = max(edge_free_at_s, there_at_s) + estimate.edge_load_s
+                edge_free_at_s = _add_unreported(
+                    edge_free_at_s, attempt, estimate.edge_load_s, edge_at_s, at_s
+                )
             if attempt.plan.has_stages[CLOUD]:
                 load.num_in_cloud += 1
                 load.own_cloud_s += estimate.cloud_load_s
                 load.wan_bytes += estimate.wan_bytes
-                if attempt.acknowledged_at_s > cloud_at_s:
-                    cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
+                cloud_free_at_s = _add_unreported(
+                    cloud_free_at_s, attempt, estimate.cloud_load_s, cloud_at_s, at_s
+                )
 
         # A patient job may be running. The request waits for it for at most half of its time, so on
         # average for a quarter.
@@ -174,12 +188,13 @@ class Peer:
     ) -> Send:
         """Send the peer the rest of an attempt, from `stage` on.
 
-        `round_trip_s`: its least time on the link, there and back.
+        `round_trip_s` is its least time on the link, there and back.
         """
         request = attempt.request
         left_s = request.due_at_s - at_s - round_trip_s
         estimate = attempt.estimate
         slack_s = left_s - estimate.upstream_s
+        # The deadline on the peer's clock, which is infinite until a receipt has shown that clock.
         due_at_s = link_estimate.convert_deadline_s(
             self.connection.estimate, request.due_at_s, estimate.response_s, slack_s
         )
@@ -202,11 +217,12 @@ class Peer:
             version=request.hosted.version,
             attempt=self.abandoned.get(request.request_id, 0),
         )
-        reply_at_s = math.inf if request.is_late else attempt.estimate.expected_at_s
+
+        reply_at_s = math.inf if request.is_late else estimate.expected_at_s
         send = self.connection.send_payload(request.request_id, work, payload, at_s, reply_at_s)
         self.attempts[request.request_id] = attempt
         if not request.is_late:
-            budget_s = request.deadline_s - attempt.estimate.local_s - attempt.estimate.upstream_s
+            budget_s = request.deadline_s - estimate.local_s - estimate.upstream_s
             self.connection.watch_congestion(request.request_id, budget_s, len(self.attempts))
 
         self.num_sent += 1
@@ -222,20 +238,14 @@ class Peer:
         Returns the attempt; None if that has ended.
         """
         if reply.receipt is not None:
-            link_estimate.on_response(
-                self.connection.estimate,
-                num_bytes,
-                self._on_receipt(reply.receipt, num_bytes, at_s),
-                at_s,
-            )
+            empty_at_s = self._on_receipt(reply.receipt, num_bytes, at_s)
+            link_estimate.on_response(self.connection.estimate, num_bytes, empty_at_s, at_s)
 
         request_id = make_local_id(reply.client, reply.request_id)
         attempt = self.attempts.get(request_id)
-        if (
-            attempt is None
-            or attempt.state != "upstream"
-            or reply.attempt != self.abandoned.get(request_id, 0)
-        ):
+        if attempt is None or attempt.state != "upstream":
+            return None
+        if reply.attempt != self.abandoned.get(request_id, 0):  # it answers an abandoned attempt
             return None
 
         # A server that has had no ping yet sends no receipts.
@@ -249,9 +259,8 @@ class Peer:
     def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
         """Measure the error of an attempt's estimate.
 
-        Without a response, that is only a lower bound.
-
-        An outage does not count, or the requests that have waited through it would seem too risky.
+        Without a response, that is only a lower bound. An outage does not count, or the requests
+        that have waited through it would seem too risky.
         """
         if attempt.request.is_late or not self.connection.is_reachable:
             return
@@ -265,9 +274,11 @@ class Peer:
         request_id = attempt.request.request_id
         self._note_end(attempt, at_s, has_response=False)
         link_estimate.on_abandon(self.connection.estimate, attempt.estimate.response_s, at_s)
-        self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
+
+        self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1  # moves it to the end
         if len(self.abandoned) > MAX_ABANDONED:
-            del self.abandoned[next(iter(self.abandoned))]
+            oldest_id = next(iter(self.abandoned))
+            del self.abandoned[oldest_id]
 
         # Only a Pong will now acknowledge the Work, and correct the backlog.
         heartbeat.hurry(self.connection.heartbeat, at_s)
@@ -276,18 +287,37 @@ class Peer:
         )
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
-        """A report arrived. True if it answers a probe."""
+        """Take in the peer's report. Returns whether the Pong answers a probe."""
         self.breakers.note_reports(pong.nodes, at_s)
         if pong.receipt is not None:
             self._on_receipt(pong.receipt, 0, at_s)
         return self.connection.on_pong(pong, at_s)
 
     def _on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
+        """Mark the attempts that a receipt acknowledges.
+
+        Returns when its message of `num_bytes` would have arrived if it were empty.
+        """
         empty_at_s = self.connection.on_receipt(receipt, num_bytes, at_s)
         for request_id, age_s in receipt.arrivals:
             if request_id in self.attempts:
                 self.attempts[request_id].acknowledged_at_s = empty_at_s - age_s
         return empty_at_s
+
+
+def _get_reported_s(attempt: Attempt, load_s: float, reported_at_s: float) -> float:
+    """An attempt's load if a server's report from this time includes it; otherwise 0."""
+    return load_s if attempt.acknowledged_at_s <= reported_at_s else 0.0
+
+
+def _add_unreported(
+    free_at_s: float, attempt: Attempt, load_s: float, reported_at_s: float, at_s: float
+) -> float:
+    """When a server will be free, after adding an attempt's load if its report lacks that."""
+    if attempt.acknowledged_at_s <= reported_at_s:
+        return free_at_s
+    there_at_s = min(attempt.estimate.arrives_at_s, at_s)
+    return max(free_at_s, there_at_s) + load_s
 
 
 class Peers:
