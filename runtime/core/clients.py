@@ -13,24 +13,29 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 
 MAX_CLIENTS = 1024
-"""Most clients.
+"""The most clients that a node remembers.
 
-Each connection is a new client; the one that has been silent for longest is removed first.
+Each connection is a new client, so without a limit they would fill the memory. The one that has
+been silent for longest is removed first. A much lower limit would remove active clients.
 """
 NUM_NUMBERS = 4 * MAX_CLIENTS
-"""Size of the range of client numbers.
+"""The size of the range of client numbers.
 
-They are assigned in turn, so a removed client's requests end before its number is reused.
+They are assigned in turn, and there are several times as many as clients, so a removed client's
+requests end before its number is reused.
 """
 PRESENT_S = 10.0
-"""A client counts as present for this long after each request."""
+"""A client counts as present for this long after each request.
+
+While it is present, another client's new episode does not reset the state that they share. A much
+shorter time would allow that between two of its requests. With a much longer one, a client that has
+left would still affect new episodes.
+"""
 
 
 @dataclass(slots=True)
 class KnownClient:
-    """One client of a node: a session, a device, or a client that another node forwards requests
-    for.
-    """
+    """A client of a node: a session, a device, or one whose requests another node forwards."""
 
     peer: bytes
     peer_number: int
@@ -85,8 +90,7 @@ class Clients:
             del self._by_number[gone.number]
         while self._next in self._by_number:
             self._next = (self._next + 1) % NUM_NUMBERS
-        client = self._by_name[name] = self._by_number[self._next] = KnownClient(
-            *name, number=self._next
-        )
+        client = KnownClient(*name, number=self._next)
+        self._by_name[name] = self._by_number[self._next] = client
         self._next = (self._next + 1) % NUM_NUMBERS
         return client

@@ -3,7 +3,7 @@
     StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the
                       rates of its links up (`begin`)
     EpisodeStarted    comes back down. A node sends it when the upstream nodes have sent theirs, and
-                      the rates are measured (`reply`)
+                      the rates are measured (`answer`)
 
 NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the
 time zero of its episode. A guest is a client whose episode must not reset what it shares with other
@@ -45,8 +45,9 @@ class EpisodeStarts:
         self._starts: dict[int, _Start] = {}
 
     def begin(self, client: KnownClient, start: StartEpisode, at_s: float) -> list[Instruction]:
-        """Restart the client's emulated links, and forward the start to the node above and to all
-        other reachable peers.
+        """Restart the client's emulated links, and forward the start to the peers.
+
+        It goes to the upstream node, and to all further edges that are reachable.
 
         Devices that start the same episode together share one measurement of the links, so that a
         fleet does not fill them with probes.
@@ -77,8 +78,9 @@ class EpisodeStarts:
         return out
 
     def resume(self, client: KnownClient, resume: ResumeEpisode, at_s: float) -> list[Instruction]:
-        """Set the client's emulated links to the time at which its episode goes on, and forward the
-        message like a start.
+        """Set the client's emulated links to the time at which its episode goes on.
+
+        The message is forwarded like a start.
         """
         client.epoch_s = at_s - resume.elapsed_s
         connections = self._list_onward()
@@ -102,19 +104,14 @@ class EpisodeStarts:
             start.awaited.discard(node)
 
     def change_edge(self, former: bytes, at_s: float) -> list[Instruction]:
-        """Send the pending episode starts to the device's new edge, and wait for it in place of the
-        former edge.
-        """
+        """Send the pending starts to the device's new edge, and await it in place of the former."""
         up = self._peers.up
         assert up is not None, "a device with edges has a connection"
         out: list[Instruction] = []
         for start in self._starts.values():
             start.awaited = start.awaited - {former} | {up.name}
-            out.append(
-                up.send_control(
-                    replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))
-                )
-            )
+            starts_in_s = max(0.0, start.client.epoch_s - at_s)
+            out.append(up.send_control(replace(start.message, starts_in_s=starts_in_s)))
         return out
 
     def note_lost(self, node: bytes) -> None:
@@ -123,12 +120,12 @@ class EpisodeStarts:
             start.awaited.discard(node)
 
     def answer(self) -> list[Instruction]:
-        """EpisodeStarted for each client whose episode all nodes have started, once the upward
-        links have been measured again.
+        """Send EpisodeStarted to each client whose episode all nodes have started.
+
+        Nothing is sent until the upstream links have been measured again.
         """
-        if not self._starts or (
-            self._peers.up is not None and not self._peers.up.estimate.is_current
-        ):
+        up = self._peers.up
+        if not self._starts or (up is not None and not up.estimate.is_current):
             return []
         if any(
             peer.connection.is_reachable and not peer.connection.estimate.is_current

@@ -45,7 +45,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     peer: bytes = b""
     """Name of the downstream node or client that sent it; address of the peer or controller."""
     member: str = ""
-    """From below: the name of the key that has authenticated the connection; empty without keys."""
+    """From downstream: the name of the connection's authenticated key; empty without keys."""
     lag_s: float | None = None
     """From the HTTP frontend: the time for which the request has waited for the event loop."""
 
@@ -71,13 +71,14 @@ class Rejected(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NotUnderstood(msgspec.Struct, frozen=True, kw_only=True):
-    """A message arrived from another version of drlctl that this one cannot read, or that cannot
-    read this one.
+    """A message arrived from an incompatible version of drlctl.
+
+    Either this version cannot read that one, or that one cannot read this one.
     """
 
     source: Source
     sender: str
-    """Address of the peer or controller. From below: the name of its key; empty without keys."""
+    """Address of the peer or controller. From downstream: its key's name; empty without keys."""
     error: OtherVersion
     at_s: float
 
@@ -87,7 +88,7 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     request_id: int
     payload: Payload
-    """The encoded tensors of the next cut, or the logits of `exit`."""
+    """The encoded tensors of the next partition point, or the logits of `exit`."""
     exit: int | None
     started_at_s: float
     finished_at_s: float
@@ -96,8 +97,10 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Part of that time for decoding the input and encoding the output."""
     error: str = ""
     status: Status = "internal"
-    """With an error: `bad_input` if the input has caused it, and `overload` if this machine has too
-    little memory.
+    """The kind of the error, if there is one.
+
+    It is `bad_input` if the input has caused it, and `overload` if this machine has too little
+    memory.
     """
     overran: bool = False
     """Whether the host took longer than the emulated tier would have.
@@ -167,8 +170,9 @@ class Undelivered(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConnectionChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """A connection to a peer or a controller was opened or closed, or is making progress with an
-    incomplete message.
+    """A connection to a peer or a controller has opened, closed or made progress.
+
+    It makes progress ("moving") while an incomplete message is being transferred.
     """
 
     source: Source
@@ -237,15 +241,11 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     The process reads it once a second, so nodes do their slow chores when it is set.
     """
     providers: dict[str, tuple[str, ...]] | None = None
-    """`model/variant` -> the execution providers of ONNX Runtime that compute it; None: not read
-    again.
-    """
+    """`model/variant` -> its execution providers in ONNX Runtime; None: not read again."""
     speeds: dict[str, Speed] | None = None
     """Version of a model -> the node's measured speed; None: not read again."""
     traffic_bytes: int = 0
-    """Total bytes that the process has exchanged with the nodes above and the controller; 0: not
-    read again.
-    """
+    """Total bytes exchanged with the upstream nodes and the controller; 0: not read again."""
     condition: Condition | None = None
     """The node's health, as far as the process knows it; None: not read again."""
     is_sick: bool | None = None
@@ -296,8 +296,9 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Compute a segment: decode its input, run stages [start, stop), which may be empty, and encode
-    the output.
+    """Compute a segment: decode its input, run stages [start, stop), and encode the output.
+
+    The range of stages may be empty.
     """
 
     request_id: int
@@ -312,9 +313,12 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Earlier exits at which the request may stop (early exit)."""
     payload: Payload
     codec: str
-    """Codec for the tensors of cut `stop`. Logits are never encoded."""
+    """Codec for the tensors of partition point `stop`. Logits are never encoded."""
     slowdown: float
-    """On emulated tiers more than 1: multiple of the reference time that the job takes."""
+    """The emulated slowdown: the multiple of the reference time that the job takes.
+
+    It is more than 1 on emulated tiers.
+    """
     worker: int = 0
     """Index of the worker that computes it."""
     is_alone: bool = True
@@ -359,7 +363,7 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     thumbnail_side: int = 0
     """Side length of the thumbnail in cells; 0 for no thumbnail."""
     slowdown: float = 1.0
-    """Factor on the time of the inspection; more than 1 on emulated tiers."""
+    """The emulated slowdown, a factor on the inspection's time; more than 1 on emulated tiers."""
 
 
 class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -367,8 +371,9 @@ class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     rows: tuple[Run, ...]
     fixed_fraction: float
-    """Emulated tiers only: share of one run's time that a batch takes only once
-    (`estimate_batch_s`).
+    """The share of one run's time that a batch takes only once (`estimate_batch_s`).
+
+    Only emulated tiers use it.
     """
 
 

@@ -108,6 +108,11 @@ class NodeMachine:
                 is_handled = True
         return is_handled
 
+    def _pass_to_extensions(self, notice: Notice) -> None:
+        """Pass on an event that the core does not handle, and count it if no extension does."""
+        if not self.notify(notice):
+            self.counters["unexpected"] += 1
+
     def handle(self, event: Event) -> None:
         """Process an event that the owning device or server does not handle itself."""
         match event:
@@ -125,73 +130,77 @@ class NodeMachine:
                 self._on_connection(event)
             case events.Undelivered():
                 self._on_undelivered(event)
-            case events.NotUnderstood():
-                self.counters["malformed"] += 1
-                self.out += self._other_versions.add(
-                    event.sender, self._name_sender(event), event.error, event.at_s
-                )
-            case events.Rejected():
-                self.counters["malformed"] += 1
+            case events.NotUnderstood() | events.Rejected():
+                self._on_malformed(event)
             case events.Stop():
                 self.is_stopping = True
                 self.out += self.down.leave()
-            case _ if not self.notify(event):
-                self.counters["unexpected"] += 1
+            case _:
+                self._pass_to_extensions(event)
+
+    def _on_malformed(self, event: events.NotUnderstood | events.Rejected) -> None:
+        """Count an unusable message, and report its sender if that runs another drlctl version."""
+        self.counters["malformed"] += 1
+        if isinstance(event, events.NotUnderstood):
+            name = self._name_sender(event)
+            self.out += self._other_versions.add(event.sender, name, event.error, event.at_s)
 
     def _name_sender(self, event: events.NotUnderstood) -> str:
+        """The words for a message's sender in the log and the status."""
         if event.source == "down":
             return event.sender or "a client or a downstream node"
-        upstream = "edge" if self.spec.tier == "device" else "cloud"
-        return (
-            f"the {upstream if event.source == 'up' else event.source} at"
-            f" {split_address(event.sender)[0]}"
-        )
+
+        if event.source == "controller":
+            role = "controller"
+        elif self.spec.tier == "device":
+            role = "edge"
+        else:
+            role = "cloud"
+        return f"the {role} at {split_address(event.sender)[0]}"
 
     def _handle_from_downstream(self, event: Received) -> None:
         match message := event.message:
             case messages.Ping():
-                self.down.register(event.peer, event.at_s)
-                load = self.down.measure_others_load(
-                    event.peer, event.at_s, is_probe=bool(event.payload.frames)
-                )
-                share = self.down.compute_others_share(event.peer, event.at_s)
-                pong = self.make_pong(
-                    message.sequence,
-                    event.at_s,
-                    load,
-                    share,
-                    self.down.count_others(event.peer, event.at_s),
-                )
-                self.out.append(
-                    self.down.send_control(
-                        event.peer,
-                        replace(
-                            pong, receipt=self.make_receipt(event.peer, event.member, event.at_s)
-                        ),
-                    )
-                )
+                self._answer_ping(event, message)
             case messages.Leaving():
-                # While this node stops, the message confirms that it may. Otherwise the sender has
-                # left for another node.
-                (self.down.release if self.is_stopping else self.down.forget)(event.peer)
+                if self.is_stopping:  # the sender confirms that this node may stop
+                    self.down.release(event.peer)
+                else:  # the sender has left for another node
+                    self.down.forget(event.peer)
                 self.notify(event)
             case StartEpisode():
-                self.start_episode(
-                    self.clients.find(event.peer, message.client), message, event.at_s
-                )
+                client = self.clients.find(event.peer, message.client)
+                self.start_episode(client, message, event.at_s)
             case messages.ResumeEpisode():
-                self.out += self.episodes.resume(
-                    self.clients.find(event.peer, message.client), message, event.at_s
-                )
-            case _ if not self.notify(event):
-                self.counters["unexpected"] += 1
+                client = self.clients.find(event.peer, message.client)
+                self.out += self.episodes.resume(client, message, event.at_s)
+            case _:
+                self._pass_to_extensions(event)
+
+    def _answer_ping(self, event: Received, ping: messages.Ping) -> None:
+        """Send a downstream node this node's telemetry, and tell it how others use this node."""
+        sender = event.peer
+        at_s = event.at_s
+        self.down.register(sender, at_s)
+
+        is_probe = bool(event.payload.frames)
+        pong = self.make_pong(
+            ping.sequence,
+            at_s,
+            others_load=self.down.measure_others_load(sender, at_s, is_probe=is_probe),
+            others_share=self.down.compute_others_share(sender, at_s),
+            num_others=self.down.count_others(sender, at_s),
+        )
+        receipt = self.make_receipt(sender, event.member, at_s)
+        self.out.append(self.down.send_control(sender, replace(pong, receipt=receipt)))
 
     # ------------------------------------------------------------ peers
 
     def _handle_from_peer(self, event: Received) -> None:
         peer = self.peers.by_name.get(event.peer)
         if peer is None or peer not in self.peers.active:
-            self.counters["unexpected"] += peer is None
+            # A known edge that is not in use may send messages too.
+            self.counters["unexpected"] += 1 if peer is None else 0
             return
 
         peer.connection.note_message(event.at_s)
@@ -199,8 +208,8 @@ class NodeMachine:
             case messages.Result() | messages.Failure():
                 self.pipeline.on_reply(peer, message, event)
             case messages.Pong():
-                # It answers a probe of the link, for which the start of an episode may wait.
-                if peer.on_pong(message, event.at_s):
+                answers_probe = peer.on_pong(message, event.at_s)
+                if answers_probe:  # the start of an episode may be waiting for this measurement
                     self.out += self.episodes.answer()
             case messages.Ack():
                 peer.connection.on_ack(message.request_id, event.at_s)
@@ -209,7 +218,9 @@ class NodeMachine:
             case messages.EpisodeStarted():
                 self.episodes.note_started(peer.name, message)
                 self.out += self.episodes.answer()
-            case _ if peer is not self.peers.upstream or not self.notify(event):
+            case _ if peer is self.peers.upstream:
+                self._pass_to_extensions(event)
+            case _:
                 self.counters["unexpected"] += 1
 
         # A peer that wants to stop may do so now.
@@ -228,16 +239,19 @@ class NodeMachine:
                 self._on_unreachable(peer, event.at_s)
 
     def _on_unreachable(self, peer: Peer, at_s: float) -> None:
+        """Stop waiting for a lost peer, and fail the attempts that it has."""
         peer.connection.forget_transfers()
         if peer is not self.peers.upstream:  # for that one, the start of an episode keeps waiting
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
-        for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:
-            self.pipeline.end(
-                attempt, Failed("peer_lost", f"the {self.spec.tier} lost its upstream node"), at_s
-            )
+
+        sent = [each for each in peer.attempts.values() if each.state == "upstream"]
+        for attempt in sent:
+            failed = Failed("peer_lost", f"the {self.spec.tier} lost its upstream node")
+            self.pipeline.end(attempt, failed, at_s)
 
     def _on_undelivered(self, event: events.Undelivered) -> None:
+        """Count a message that a socket has refused, and fail the attempt that it carried."""
         if event.target != "controller":
             self.counters[f"undelivered_{event.target}"] += 1
         if event.target != "up":
@@ -249,16 +263,10 @@ class NodeMachine:
 
         for peer in self.peers.active:  # the event names no peer
             peer.connection.forget(event.request_id)
-            if (
-                attempt := peer.attempts.get(event.request_id)
-            ) is not None and attempt.state == "upstream":
-                self.pipeline.end(
-                    attempt,
-                    Failed(
-                        "peer_lost", f"the {self.spec.tier}'s upstream node did not accept the work"
-                    ),
-                    event.at_s,
-                )
+            attempt = peer.attempts.get(event.request_id)
+            if attempt is not None and attempt.state == "upstream":
+                text = f"the {self.spec.tier}'s upstream node did not accept the work"
+                self.pipeline.end(attempt, Failed("peer_lost", text), event.at_s)
 
     # ------------------------------------------------------------ time
 
@@ -274,19 +282,14 @@ class NodeMachine:
         return due_s
 
     def _on_tick(self, tick: events.Tick) -> None:
-        self.memory_bytes = tick.memory_bytes or self.memory_bytes
-        if tick.is_sick is not None:
-            self.is_sick = tick.is_sick
-        if tick.condition is not None:
-            self.update_condition(tick.condition, tick.at_s)
-        if tick.speeds is not None or tick.providers is not None:
-            self._follow_workers(tick)
+        """Store the process's new readings, and let extensions and connections do what is due."""
+        self._store_readings(tick)
 
         # Only one Tick every second or two has the memory, so it also triggers the slow chores.
+        has_chores = tick.memory_bytes != 0
         for extension in self._extensions:
-            if tick.at_s >= extension.next_tick_at_s or (
-                tick.memory_bytes and events.Tick in extension.handles
-            ):
+            is_due = tick.at_s >= extension.next_tick_at_s
+            if is_due or (has_chores and events.Tick in extension.handles):
                 self.out += extension.handle(tick)
 
         for peer in self.peers.active:
@@ -297,12 +300,24 @@ class NodeMachine:
                 self.out += peer.connection.release()
             self.out += peer.connection.take_notes()
 
-        if tick.memory_bytes:
+        if has_chores:
             self.out += self._notes.check(self.counters, tick.at_s)
 
+    def _store_readings(self, tick: events.Tick) -> None:
+        if tick.memory_bytes:
+            self.memory_bytes = tick.memory_bytes
+        if tick.is_sick is not None:
+            self.is_sick = tick.is_sick
+        if tick.condition is not None:
+            self.update_condition(tick.condition, tick.at_s)
+        if tick.speeds is not None or tick.providers is not None:
+            self._follow_workers(tick)
+
     def _follow_workers(self, tick: events.Tick) -> None:
+        """Update the capacities with the speeds or execution providers that a Tick reports."""
         speeds = self._own_speeds.speeds if tick.speeds is None else tick.speeds
-        self._providers = self._providers if tick.providers is None else tick.providers
+        if tick.providers is not None:
+            self._providers = tick.providers
         capacities = self.scheduler.capacities
         capacities.follow(speeds, self._providers)
         self._own_speeds = replace(
@@ -314,23 +329,26 @@ class NodeMachine:
     def update_condition(self, of_process: Condition, at_s: float) -> None:
         """Add the faults of requests and peers to those that the process knows."""
         self._recent_faults.follow_slo(self.limits.deadline_s, self.counters)
-        faults = of_process.faults | self._recent_faults.find(
-            self.counters, self.limits.goals.in_time, at_s
-        )
+        of_requests = self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
+        faults = of_process.faults | of_requests
         if self.spec.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
             faults["link"] = UNREACHED.format("cloud")
         if conflict := self._find_privacy_conflict():
             faults["goal"] = conflict
+
         found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
         self.condition = Condition(self.spec.instance, of_process.membership, found)
 
     def _find_privacy_conflict(self) -> str:
         """Why a device must refuse the requests for a model; empty if it need not."""
-        if min([self.limits.max_similarity, *self.limits.tenant_similarities.values()]) == 1:
+        strictest = min([self.limits.max_similarity, *self.limits.tenant_similarities.values()])
+        if strictest == 1:  # there is no privacy limit
             return ""
+
         for name, hosted in self.models.in_use.items():
-            absent = self.scheduler.capacities.find(hosted).speed.absent
-            if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) <= set(absent):
+            too_large = self.scheduler.capacities.find(hosted).speed.absent
+            allowed = hosted.manifest.list_allowed_variants(self.limits.allowance)
+            if set(allowed) <= set(too_large):
                 return (
                     f"refuses requests for {name}, which does not fit its memory, and the privacy"
                     " limit forbids sending inputs; give it more memory, or allow a smaller"
@@ -349,23 +367,23 @@ class NodeMachine:
 
     def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable upstream nodes."""
-        return (
-            self.make_own_telemetry(at_s),
-            *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()),
-        )
+        own = self.make_own_telemetry(at_s)
+        if self.peers.up is None:
+            return (own,)
+        return (own, *self.peers.up.get_telemetry(at_s))
 
     def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
-        """The node's report about itself."""
+        """The node's report about itself. Its `slowdown` is the measured one."""
         capacity = self.scheduler.capacities.find_first()
+        queue = self.scheduler.queue
+        has_several_tenants = len(self.spec.tenancy.tenants) > 1
         return messages.NodeTelemetry(
             tier=self.spec.tier,
-            backlog_s=self.scheduler.queue.backlog_s(at_s),
-            num_waiting=self.scheduler.queue.num_waiting,
+            backlog_s=queue.backlog_s(at_s),
+            num_waiting=queue.num_waiting,
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters.get("overruns", 0),
-            tenants=self.scheduler.queue.list_backlogs()
-            if len(self.spec.tenancy.tenants) > 1
-            else (),
+            tenants=queue.list_backlogs() if has_several_tenants else (),
             slowdown=capacity.slowdown.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
@@ -376,16 +394,16 @@ class NodeMachine:
             max_batch=capacity.max_batch,
             capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.spec.time_factor,
-            is_sick=self.is_sick or UNSET,
+            is_sick=True if self.is_sick else UNSET,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
-        """The receipt for the next message to a downstream node, with the backlog that it would
-        meet.
+        """The receipt for the next message to a downstream node; None for a client.
 
-        The result is None for a client.
+        It acknowledges that node's Work, and has the backlog that its next request would meet.
         """
-        if (arrivals := self.down.take_arrivals(peer, at_s)) is None:
+        arrivals = self.down.take_arrivals(peer, at_s)
+        if arrivals is None:
             return None
         queue = self.scheduler.queue
         capacities = self.scheduler.capacities
@@ -401,14 +419,13 @@ class NodeMachine:
 
     @property
     def speeds(self) -> tuple[messages.NodeTelemetry, ...]:
-        """Telemetry of this node and of those above, in which only speeds and cores are current.
+        """Telemetry of this node and the upstream ones, in which only speeds and cores are current.
 
         It is quick enough for each request.
         """
-        return (
-            self._own_speeds,
-            *(self.peers.up.last_telemetry if self.peers.up is not None else ()),
-        )
+        if self.peers.up is None:
+            return (self._own_speeds,)
+        return (self._own_speeds, *self.peers.up.last_telemetry)
 
     def make_pong(
         self,
@@ -418,7 +435,7 @@ class NodeMachine:
         others_share: float = 0.0,
         num_others: int = 0,
     ) -> messages.Pong:
-        """The response to the ping with this number.
+        """The reply to the ping with this number.
 
         The last three arguments describe how others than the ping's sender use this node.
         """
@@ -436,7 +453,7 @@ class NodeMachine:
         )
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status. `request_id`: the id of the status query."""
+        """The node's status, as the reply to the status query with this id."""
         status = StatusReport(
             request_id=request_id,
             name=self.spec.name,
@@ -471,11 +488,12 @@ class NodeMachine:
         """
         # It is not present until the first request of its new episode.
         client.asked_at_s = -math.inf
-        for request in [
+        own_requests = [
             each
             for each in self.pipeline.requests.values()
             if extract_client(each.request_id) == client.number
-        ]:
+        ]
+        for request in own_requests:
             self.pipeline.finish(request, None, at_s)
 
         is_reset = (
@@ -492,29 +510,31 @@ class NodeMachine:
         return is_reset
 
     def may_stop(self, at_s: float) -> bool:
-        """Whether, after a Stop, all accepted requests have ended, and no downstream node may still
-        send one.
+        """Whether the node may end after a Stop.
+
+        It may once all accepted requests have ended, and no downstream node may still send one.
         """
         return not self.pipeline.requests and not self.down.is_needed(at_s)
 
     def on_fault(self, event: Event, exc: Exception) -> None:
         """Report a programming error that an event revealed.
 
-        Its sender gets a failure, or is cut off if no response is possible.
+        A downstream sender gets a failure, or is cut off if no reply is possible.
         """
         self.pipeline.note_fault(event, exc)
         self.notify(Faulted(event))
-        if isinstance(event, Received) and event.source == "down":
-            response = _make_fault_reply(event.message)
-            self.out.append(
-                events.CutOff(peer=event.peer)
-                if response is None
-                else self.down.send_control(event.peer, response)
-            )
+        if not isinstance(event, Received) or event.source != "down":
+            return
+
+        reply = _make_fault_reply(event.message)
+        if reply is None:
+            self.out.append(events.CutOff(peer=event.peer))
+        else:
+            self.out.append(self.down.send_control(event.peer, reply))
 
 
 def _make_fault_reply(message: messages.Message) -> messages.Message | None:
-    """The response to a message that caused an error; None if its sender expects none."""
+    """The reply to a message that caused an error; None if its sender expects none."""
     request_id = getattr(message, "request_id", None)
     if not isinstance(request_id, int):
         return None
@@ -528,9 +548,8 @@ def _make_fault_reply(message: messages.Message) -> messages.Message | None:
             tenant=message.tenant,
         )
 
-    client, attempt = (
-        (message.client, message.attempt) if isinstance(message, messages.Work) else (0, 0)
-    )
+    client = message.client if isinstance(message, messages.Work) else 0
+    attempt = message.attempt if isinstance(message, messages.Work) else 0
     text = "the message caused an error in this node"
     return messages.Failure(
         request_id=request_id, status="internal", message=text, client=client, attempt=attempt

@@ -35,7 +35,10 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     processor: str = ""
     slowdown: float
-    """1 on real hosts; more on emulated tiers."""
+    """The emulated slowdown: 1 on real hosts, and more on emulated tiers.
+
+    The measured slowdown (`Capacity.slowdown`) comes on top of it.
+    """
     time_factor: float = 1.0
     """The factor in `slowdown` by which this node differs from the default machine of its tier."""
     has_emulated_link: bool = False
@@ -51,11 +54,12 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     tenancy: TenancyConfig = ONE_TENANT
     batching: BatchingConfig = DEFAULT_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once, from a
-    simulator's profile.
+    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once.
+
+    The shares come from a simulator's profile.
     """
     upstream_slowdowns: tuple[float, ...] = ()
-    """Slowdowns of the usual machines of the upstream tiers, nearest first."""
+    """The emulated slowdowns of the usual machines of the upstream tiers, nearest first."""
     instance: str = ""
     """Random digits that distinguish this process from all others; if empty, `name` is used."""
 
@@ -74,7 +78,11 @@ def describe_other_version(holder: str, model: str, got: str, expected: str) -> 
 DEVICE, EDGE, CLOUD = range(3)
 """Indices into TIERS."""
 MAX_PLANS = 1024
-"""Most plans that a model keeps, because decisions come from clients."""
+"""The most plans that a model keeps.
+
+Decisions come from clients, who could otherwise fill the memory. At the limit all plans are
+forgotten, so with fewer than a policy has actions they would be computed again and again.
+"""
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -95,8 +103,9 @@ class HostedModel:
     """One version of a model on a node. A request keeps it from its arrival to its response."""
 
     key: str
-    """Its name in jobs, and that of its engine: the model's name, or `name@version` if it came with
-    a release.
+    """Its name in jobs, and that of its engine.
+
+    That is the model's name, or `name@version` if it came with a release.
     """
     manifest: Manifest
     version: str
@@ -151,8 +160,10 @@ class HostedModels:
     def __init__(
         self, manifests: Sequence[Manifest | HostedModel], versions: dict[str, str] | None = None
     ) -> None:
-        """`versions`: for manifests that only stand for the models, as in a simulator; None: their
-        own.
+        """Hold these models, and put them in use.
+
+        `versions` is for manifests that only stand for the models, as in a simulator. By default,
+        each manifest's own version counts.
         """
         models = [
             one

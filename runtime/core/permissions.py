@@ -1,7 +1,6 @@
-"""Permissions on a node: the messages that it accepts from clients, controllers, trainers and other
-nodes.
+"""The messages that a node accepts from clients, controllers, trainers and other nodes.
 
-The node above and a controller only answer. Messages from downstream need a role if the node has
+An upstream node and a controller only answer. Messages from downstream need a role if the node has
 keys, and the role belongs to the key that authenticated the connection. Without keys, the sender is
 a process of this host, and may send all of them.
 """
@@ -51,9 +50,10 @@ from drlctl.runtime.messages import (
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Most refusal reasons that are logged.
+"""The most refusal reasons that are logged.
 
-They can contain text from the sender, who could otherwise fill the disk.
+They can contain text from the sender, who could otherwise fill the disk. Later reasons are not
+logged at all, so a much lower limit could hide a real misconfiguration.
 """
 _FROM_CLIENTS = (Join, Enrolment, Reply, Gossip, PeerState)
 """Training messages whose field `client` is the name of the sender."""
@@ -82,7 +82,9 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 }
 """Role -> messages that its holder may send to a node."""
 _ALSO_FROM_UPSTREAM = frozenset((FitInvite, FitStop, *_PARTS))
-"""A device follows an invitation only if a trainer has signed it
+"""A trainer's messages that an upstream node may send too.
+
+A device follows an invitation only if a trainer has signed it
 (runtime/training/common/invitations.py).
 """
 _COMMANDS = (
@@ -103,9 +105,7 @@ class Permissions:
     def find_refusal(self, source: Source, message: Message, sender: Holder | None) -> str:
         """Why this message is refused; empty if it is accepted.
 
-        `sender`: None for responses, and on a node without keys.
-
-        Each reason is logged once.
+        `sender` is None for replies, and on a node without keys. Each reason is logged once.
         """
         if source == "up" and type(message) not in _COMMANDS:
             return ""
@@ -134,10 +134,8 @@ class Permissions:
 
         kind = type(message)
         if not any(kind in ALLOWED[role] for role in sender.roles):
-            needed = (
-                " or ".join(role for role, kinds in ALLOWED.items() if kind in kinds)
-                or "another node"
-            )
+            roles = [role for role, kinds in ALLOWED.items() if kind in kinds]
+            needed = " or ".join(roles) if roles else "another node"
             return (
                 f"{sender.name} is {', '.join(sender.roles)}, and {kind.__name__} needs the role"
                 f" {needed}"
@@ -152,11 +150,10 @@ class Permissions:
 
 
 def trusts_edge(keyring: Keyring | None, address: str) -> bool:
-    """Whether a node may use an edge that somebody else has named: if the key in its address has
-    the role edge.
+    """Whether a node may use an edge that somebody else has named.
 
-    A node that uses no keys (None) trusts addresses without one. Its sockets refuse those of other
-    hosts.
+    It may if the key in the address has the role edge. A node that uses no keys (None) trusts
+    addresses without one. Its sockets refuse those of other hosts.
     """
     key = split_address(address)[1]
     if keyring is None:

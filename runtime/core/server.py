@@ -23,6 +23,7 @@ from drlctl.runtime.messages import (
     TIERS,
     Cancel,
     Failure,
+    Receipt,
     Result,
     Span,
     StatusQuery,
@@ -85,30 +86,29 @@ class ServerMachine:
         match event:
             case Received(source="down", message=Work() as work):
                 self._on_work(event, work)
-            case Received(source="down", message=Cancel(request_id=request_id, client=client)):
-                request = node.pipeline.requests.get(
-                    make_local_id(node.clients.find(event.peer, client).number, request_id)
-                )
-                if request is not None:
-                    node.counters["cancelled"] += 1
-                    node.pipeline.finish(request, None, event.at_s)
+            case Received(source="down", message=Cancel() as cancel):
+                client = node.clients.find(event.peer, cancel.client)
+                local_id = make_local_id(client.number, cancel.request_id)
+                if local_id in self._requests:
+                    self._cancel(self._requests[local_id], event.at_s)
             case Received(source="down", message=StatusQuery(request_id=request_id)):
-                node.out.append(
-                    Send(
-                        target="down", peer=event.peer, message=self.status(request_id, event.at_s)
-                    )
-                )
-            case Revoked():
-                for removed in [
-                    each for each in self._requests.values() if each.key_name == event.member
-                ]:
-                    node.counters["cancelled"] += 1
-                    node.pipeline.finish(removed, None, event.at_s)
+                status = self.status(request_id, event.at_s)
+                node.out.append(Send(target="down", peer=event.peer, message=status))
+            case Revoked(member=key_name):
+                revoked = [each for each in self._requests.values() if each.key_name == key_name]
+                for each in revoked:
+                    self._cancel(each, event.at_s)
             case Inspected():
-                if (request := node.pipeline.record_inspection(event)) is not None:
+                request = node.pipeline.record_inspection(event)
+                if request is not None:
                     self._begin(request, event.at_s)
             case _:
                 node.handle(event)
+
+    def _cancel(self, request: Request, at_s: float) -> None:
+        """End a request without a reply."""
+        self.node.counters["cancelled"] += 1
+        self.node.pipeline.finish(request, None, at_s)
 
     @property
     def next_tick_at_s(self) -> float:
@@ -120,57 +120,69 @@ class ServerMachine:
         return {each.key_name for each in self._requests.values() if each.key_name}
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
-        """The node's status. `request_id`: the id of the status query."""
+        """The node's status, as the reply to the status query with this id."""
         return self.node.status(request_id, at_s)
 
     # ------------------------------------------------------------ accepting
 
     def _on_work(self, event: Received, work: Work) -> None:
+        """Accept a request and begin it, or reply with a Failure."""
         node = self.node
         at_s = event.at_s
-        node.down.note_arrival(
-            event.peer, make_local_id(work.client % NUM_NUMBERS, work.request_id), at_s
-        )
-        request_id = make_local_id(
-            node.clients.note_request(event.peer, work.client, at_s).number, work.request_id
-        )
+        # The sender and this node number their clients differently, so a request has two local ids.
+        senders_id = make_local_id(work.client % NUM_NUMBERS, work.request_id)
+        node.down.note_arrival(event.peer, senders_id, at_s)
+        client = node.clients.note_request(event.peer, work.client, at_s)
+        request_id = make_local_id(client.number, work.request_id)
         if request_id in node.pipeline.requests:
             node.counters["duplicates"] += 1
             return
 
         request = self._build(request_id, event, work)
         if isinstance(request, Failed):
-            self._send_failure(request_id, event.peer, event.member, work, request, at_s)
+            self._refuse(request_id, event, work, request)
             return
-
-        while (
-            no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)
-        ) is not None:
-            node.counters["refused_memory"] += 1
-            late = None if request.is_late else node.pipeline.find_late(request)
-            victim = late or node.pipeline.find_greedy(request)
-            if victim is None:
-                self._send_failure(
-                    request_id, event.peer, event.member, work, Failed("overload", no_room), at_s
-                )
-                return
-            self._reply(victim, Failed("overload", no_room), at_s)
+        no_room = self._make_room(request, at_s)
+        if no_room is not None:
+            self._refuse(request_id, event, work, no_room)
+            return
 
         if not work.is_late:
             self._count_load(request, at_s)
-        if not node.pipeline.accept(request):
+        awaits_inspection = node.pipeline.accept(request)
+        if not awaits_inspection:
             self._begin(request, at_s)
+
+    def _make_room(self, request: ServerRequest, at_s: float) -> Failed | None:
+        """Shed other requests until the input of a new one fits in memory.
+
+        Late requests go first, and then those of the member that holds the most. Returns the new
+        request's failure if none has to give way; None once it fits.
+        """
+        pipeline = self.node.pipeline
+        while (reason := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
+            self.node.counters["refused_memory"] += 1
+            victim = None if request.is_late else pipeline.find_late(request)
+            if victim is None:
+                victim = pipeline.find_greedy(request)
+            if victim is None:
+                return Failed("overload", reason)
+            self._reply(victim, Failed("overload", reason), at_s)
+        return None
 
     def _count_load(self, request: ServerRequest, at_s: float) -> None:
         """Count what a request adds to the backlog, which the other senders are told."""
         node = self.node
         capacity = node.scheduler.capacities.find(request.hosted)
         reference_s = request.scale * request.plan.reference_s[TIERS.index(node.spec.tier)]
-        alone_s = capacity.slowdown.estimate(at_s) * node.spec.slowdown * reference_s
+        measured_slowdown = capacity.slowdown.estimate(at_s)
+        emulated_slowdown = node.spec.slowdown
+        alone_s = measured_slowdown * emulated_slowdown * reference_s
         load_s = alone_s * capacity.contention / (capacity.num_workers * capacity.batch_gain)
         node.down.count_work(request.sender, load_s, node.scheduler.queue.backlog_s(at_s), at_s)
 
     def _build(self, request_id: int, event: Received, work: Work) -> ServerRequest | Failed:
+        """The request that a Work message describes, or the reason why this node cannot run it."""
         node = self.node
         model = work.decision.model
         payload = event.payload
@@ -178,24 +190,16 @@ class ServerMachine:
 
         # An unknown model is bad input, unless the node follows a controller, whose next release
         # may bring that model.
-        if (
-            hosted is None
-            and work.version
-            and (self._has_controller or model in node.models.in_use)
-        ):
+        is_plausible_model = self._has_controller or model in node.models.in_use
+        if hosted is None and work.version and is_plausible_model:
             node.counters["other_version"] += 1
-            return Failed(
-                "peer_lost",
-                describe_other_version(
-                    f"the {node.spec.tier}",
-                    model,
-                    node.models.versions.get(model, "none"),
-                    work.version,
-                ),
-            )
+            own_version = node.models.versions.get(model, "none")
+            text = describe_other_version(f"the {node.spec.tier}", model, own_version, work.version)
+            return Failed("peer_lost", text)
 
         try:
-            hosted = hosted or node.models.find(model)
+            if hosted is None:
+                hosted = node.models.find(model)
             plan = hosted.plan(work.decision)
             self._check(hosted.manifest, work, payload)
         except InvalidInput as exc:
@@ -230,8 +234,10 @@ class ServerMachine:
         )
 
     def _check(self, manifest: Manifest, work: Work, payload: Payload) -> None:
-        """Raise InvalidInput unless the decision gives this node the stage, and the tensors are
-        those of its cut.
+        """Raise InvalidInput unless the work fits its decision.
+
+        The decision must give this node the work's stage, and the tensors must be those of that
+        partition point, in the decision's codec.
         """
         decision = work.decision
         start, _ = manifest.get_stage_range(decision, self.node.spec.tier)
@@ -248,21 +254,28 @@ class ServerMachine:
         manifest.check_tensors(decision.variant, start, payload.specs)
 
     def _begin(self, request: Request, at_s: float) -> None:
+        """Start a request's attempt, unless its input is bad or a response can be reused."""
         assert isinstance(request, ServerRequest)
         pipeline = self.node.pipeline
         if request.inspected is not None and request.inspected.error:
             self._reply(request, Failed("bad_input", request.inspected.error), at_s)
-        elif (reused := pipeline.recall(request, request.plan.decision, at_s)) is not None:
+            return
+
+        reused = pipeline.recall(request, request.plan.decision, at_s)
+        if reused is not None:
             self._reply(request, reused, at_s)
-        else:
-            attempt = Attempt(request, request.plan)
-            if TIERS[request.plan.top] != self.node.spec.tier:
-                pipeline.estimator.update(attempt, self.node.peers.upstream, at_s)
-            pipeline.start(attempt, self.node.peers.upstream, at_s)
+            return
+
+        attempt = Attempt(request, request.plan)
+        goes_upstream = TIERS[request.plan.top] != self.node.spec.tier
+        if goes_upstream:
+            pipeline.estimator.update(attempt, self.node.peers.upstream, at_s)
+        pipeline.start(attempt, self.node.peers.upstream, at_s)
 
     # ------------------------------------------------------------ replying
 
     def _reply(self, request: Request, end: Response | Failed, at_s: float) -> None:
+        """End an accepted request, and send its Result or Failure."""
         assert isinstance(request, ServerRequest)
         node = self.node
         work = request.work
@@ -270,16 +283,20 @@ class ServerMachine:
         node.pipeline.finish(request, computed, at_s)
         if isinstance(end, Failed):
             node.counters[f"failed_{end.status}"] += 1
-            self._send_failure(request.request_id, request.sender, request.member, work, end, at_s)
+            receipt = node.make_receipt(request.sender, request.member, at_s)
+            failure = _make_failure(work, end, receipt)
+            node.out.append(node.down.send_control(request.sender, failure, request.request_id))
             return
 
         node.counters["results"] += 1
+        # A reused response has no attempt, so an empty one stands in for it.
+        attempt = Attempt(request, request.plan) if computed is None else computed
         result = Result(
             request_id=work.request_id,
             client=work.client,
             attempt=work.attempt,
             exit=end.exit,
-            spans=_list_spans(computed or Attempt(request, request.plan), at_s),
+            spans=_list_spans(attempt, at_s),
             reused=end.reused,
             reused_at=end.reused_at,
             receipt=node.make_receipt(request.sender, request.member, at_s),
@@ -288,22 +305,27 @@ class ServerMachine:
             node.down.send_payload(request.sender, request.request_id, result, end.outputs)
         )
 
-    def _send_failure(
-        self, request_id: int, peer: bytes, member: str, work: Work, failed: Failed, at_s: float
-    ) -> None:
-        failure = Failure(
-            request_id=work.request_id,
-            client=work.client,
-            attempt=work.attempt,
-            status=failed.status,
-            message=failed.message,
-            receipt=self.node.make_receipt(peer, member, at_s),
-        )
-        self.node.out.append(self.node.down.send_control(peer, failure, request_id))
+    def _refuse(self, request_id: int, event: Received, work: Work, failed: Failed) -> None:
+        """Send a Failure for work that was not accepted."""
+        node = self.node
+        receipt = node.make_receipt(event.peer, event.member, event.at_s)
+        failure = _make_failure(work, failed, receipt)
+        node.out.append(node.down.send_control(event.peer, failure, request_id))
+
+
+def _make_failure(work: Work, failed: Failed, receipt: Receipt | None) -> Failure:
+    return Failure(
+        request_id=work.request_id,
+        client=work.client,
+        attempt=work.attempt,
+        status=failed.status,
+        message=failed.message,
+        receipt=receipt,
+    )
 
 
 def _list_spans(attempt: Attempt, at_s: float) -> tuple[Span, ...]:
-    """The durations of an attempt on this node if it replies now, then those on the nodes upstream."""
+    """The durations of an attempt on this node if it replies now, then those upstream."""
     own = Span(
         queue_s=max(0.0, attempt.started_at_s - attempt.queued_at_s),
         compute_s=max(0.0, attempt.computed_at_s - attempt.started_at_s - attempt.codec_s),

@@ -46,21 +46,34 @@ UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
     *("stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
-"""Keys of a tier and of a topology that do not change a profile, which has the costs of one request
-alone.
+"""The keys of a tier (above) and of a topology that do not change a profile.
+
+A profile has the costs of one request alone.
 """
 
 MISSED_PERIODS = 3.2
-"""Silence in periods of heartbeats after which a node is lost: three are missing, and the third is
-late.
+"""The default silence after which a node is lost, in periods of heartbeats.
+
+Three heartbeats are then missing, and the third is late. With much less, one delayed packet would
+lose a node. With much more, requests would wait long for a node that has gone.
 """
-MOST_DEVICES, MOST_EDGES = 4096, 16
+MOST_DEVICES = 4096
+"""The most devices in a topology, and the most nodes in a group.
+
+It is a sanity limit, which catches a mistyped count before that many nodes are built.
+"""
+MOST_EDGES = 16
+"""The most edges in a topology.
+
+With the cloud, they must fit in a device's table of peers, which has MAX_EDGES entries.
+"""
 NODE_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
-def require(condition: bool, message: str) -> None:
-    """Raise InvalidConfig with `message` unless `condition` holds (a ValueError, so decoding
-    locates it).
+def require(condition: object, message: str) -> None:
+    """Raise InvalidConfig with `message` unless `condition` is true, like an `assert`.
+
+    InvalidConfig is a ValueError, so the decoder adds where in the configuration it was raised.
     """
     if not condition:
         raise InvalidConfig(message)
@@ -70,8 +83,9 @@ class TierConfig(Config, kw_only=True):
     """One tier's machine."""
 
     slowdown: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
-    """Emulate slower hardware: computations take this many times as long as on this host. 1
-    emulates nothing.
+    """Emulate slower hardware: computations take this many times as long as on this host.
+
+    1 emulates nothing.
     """
     full_model_s: Annotated[float, msgspec.Meta(gt=0, lt=60)] | None = None
     """Emulate slower hardware: time that the full fp32 model takes.
@@ -79,10 +93,9 @@ class TierConfig(Config, kw_only=True):
     It does not depend on this host, and overrides `slowdown`.
     """
     providers: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
-    """ONNX Runtime's execution providers in the order in which they are tried, such as
-    `["cuda", "openvino:GPU"]`.
+    """ONNX Runtime's execution providers, in the order in which they are tried.
 
-    The CPU is the last.
+    An example is `["cuda", "openvino:GPU"]`. The CPU is the last.
     Default: the one that measures fastest for each variant, and the CPU on emulated tiers.
     """
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
@@ -90,8 +103,10 @@ class TierConfig(Config, kw_only=True):
     Default: the cores that it may use, 32 for a backend, and 1 on emulated tiers.
     """
     threads: AtLeastOne | None = None
-    """Maximum threads that the running requests share while cores are idle, if that measures
-    faster. With 1 the node needs less memory. Default: as many as `cores`.
+    """Maximum threads that the running requests share while cores are idle.
+
+    They are used only if that measures faster. With 1 the node needs less memory. Default: as many
+    as `cores`.
     """
     max_waiting: AtLeastOne = 1024
     """Maximum queue length. Further work is rejected with `overload`.
@@ -140,9 +155,7 @@ class TierConfig(Config, kw_only=True):
         return min(self.threads or host_cores, self.choose_cores(host_cores), host_cores)
 
     def compute_slowdown(self, full_model_reference_s: float) -> float:
-        """The effective slowdown, at least 1, for a model whose full fp32 form takes
-        `full_model_reference_s` on the host.
-        """
+        """The emulated slowdown, at least 1, given the host's time for the full fp32 model."""
         if self.full_model_s is None:
             wanted = self.slowdown
         else:
@@ -231,17 +244,17 @@ class NamedLink(NamedTuple):
 
 
 def make_node_name(group: str, index: int) -> str:
-    """The first node of a tier or group has its name, the next ones `edge-1`, `edge-2` and so on."""
+    """A node's name: that of its tier or group for the first, then `edge-1`, `edge-2` and so on."""
     if index == 0:
         return group
     return f"{group}-{index}"
 
 
 class Topology(Config, kw_only=True, dict=True):
-    """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the
-    cloud.
+    """Devices, edges and the cloud, and the links between them.
 
-    Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them.
+    Uplinks lead from devices to edges, and a wan from each edge to the cloud. Nodes and links are
+    the usual ones of their tier, unless `devices` and `edges` name them.
     """
 
     device: TierConfig = TierConfig()
@@ -296,8 +309,7 @@ class Topology(Config, kw_only=True, dict=True):
     With fewer than eight requests in such a time, it sends less than one of each for a request.
     """
     hedge: bool = True
-    """Hedged requests: whether a device also runs a request locally if the upstream response is
-    overdue.
+    """Hedged requests: whether a device also runs a request locally if its response is overdue.
 
     The first response wins. With it, the device also tries refused requests elsewhere, and lets
     decided requests wait for the end of an outage.
@@ -305,8 +317,9 @@ class Topology(Config, kw_only=True, dict=True):
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Maximum requests in flight on a device. Further ones are rejected with `overload`."""
     decision_budget_s: Positive = 0.02
-    """Time that a device waits for the decision of a custom policy or an episode's agent before it
-    uses the fallback.
+    """Time that a device waits for the decision of a custom policy or an episode's agent.
+
+    After it, the device uses the fallback.
     """
     compute_power: ComputePower = ComputePower()
     """Power of the device's CPU.
@@ -391,13 +404,10 @@ class Topology(Config, kw_only=True, dict=True):
 
     def list_names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
-        groups: Mapping[str, NodeGroup] = (
-            self.devices if tier == "device" else self.edges if tier == "edge" else {}
-        )
-        # Without named groups, the nodes form one group with the name of their tier.
-        counts = {name: group.count for name, group in groups.items()} or {
-            tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]
-        }
+        groups: Mapping[str, NodeGroup] = (self.devices, self.edges, {})[TIERS.index(tier)]
+        counts = {name: group.count for name, group in groups.items()}
+        if not counts:  # the nodes form one group with the name of their tier
+            counts = {tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]}
         return tuple(
             make_node_name(name, index) for name, count in counts.items() for index in range(count)
         )
@@ -423,8 +433,9 @@ class Topology(Config, kw_only=True, dict=True):
         }
 
     def get_group(self, tier: Tier, name: str) -> NodeGroup:
-        """The group that says how a node differs from the usual machine; a default group if the
-        topology does not name the node.
+        """The group that says how a node differs from the usual machine.
+
+        It is a default group if the topology does not name the node.
         """
         if tier == "device":
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
@@ -444,9 +455,8 @@ class Topology(Config, kw_only=True, dict=True):
 
         `index`: its place among all devices.
         """
-        edges = self._devices.get(device, (_USUAL_DEVICE, device))[0].edges or self.list_names(
-            "edge"
-        )
+        group, _ = self._devices.get(device, (_USUAL_DEVICE, device))
+        edges = group.edges or self.list_names("edge")
         home = index % len(edges)
         if self.routing == "home":
             return (edges[home],)
@@ -564,21 +574,7 @@ class Topology(Config, kw_only=True, dict=True):
             lines = []
 
         for name in TIERS:
-            tier = self.tier(name)
-            if tier.full_model_s is not None:
-                lines.append(
-                    f"{name}: EMULATED, slowed down so that the full fp32 model takes"
-                    f" {tier.full_model_s * 1e3:g} ms"
-                )
-            elif tier.slowdown > 1:
-                lines.append(
-                    f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference"
-                )
-            if tier.batching.max_batch not in (None, 1) and tier.emulated:
-                lines.append(
-                    f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a"
-                    " run's time paid once for all its rows"
-                )
+            lines += _describe_tier(name, self.tier(name))
 
         for node, group in (*self.devices.items(), *self.edges.items()):
             if group.time_factor != 1:
@@ -589,11 +585,7 @@ class Topology(Config, kw_only=True, dict=True):
 
         for label, link in self.links.items():
             if link.emulated:
-                delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
-                lines.append(
-                    f"{label}: EMULATED, {link.rate.describe()}, {delay}"
-                    + (f", loss {link.loss * 100:g} %" if link.loss else "")
-                )
+                lines.append(_describe_emulated_link(label, link))
 
         states = self.radio_power.radio_states
         if states.has_memory:
@@ -605,7 +597,32 @@ class Topology(Config, kw_only=True, dict=True):
         return lines
 
 
-_USUAL_DEVICE, _USUAL_EDGE = DeviceGroup(), EdgeGroup()
+_USUAL_DEVICE = DeviceGroup()
+_USUAL_EDGE = EdgeGroup()
+
+
+def _describe_tier(name: Tier, tier: TierConfig) -> list[str]:
+    """One sentence for each emulated or modelled part of a tier's usual machine."""
+    lines = []
+    if tier.full_model_s is not None:
+        lines.append(
+            f"{name}: EMULATED, slowed down so that the full fp32 model takes"
+            f" {tier.full_model_s * 1e3:g} ms"
+        )
+    elif tier.slowdown > 1:
+        lines.append(f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference")
+    if tier.batching.max_batch not in (None, 1) and tier.emulated:
+        lines.append(
+            f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a"
+            " run's time paid once for all its rows"
+        )
+    return lines
+
+
+def _describe_emulated_link(label: str, link: LinkConfig) -> str:
+    delay = f"delay {link.delay_s * 1e3:g} ms, jitter up to {link.jitter_s * 1e3:g} ms"
+    loss = f", loss {link.loss * 100:g} %" if link.loss else ""
+    return f"{label}: EMULATED, {link.rate.describe()}, {delay}{loss}"
 
 
 def _describe_batch_model(batching: BatchingConfig) -> str:

@@ -1,6 +1,4 @@
-"""The processes that a node or controller does not understand, because they run another version of
-drlctl.
-"""
+"""The processes that a node or controller does not understand, because of their drlctl version."""
 
 from __future__ import annotations
 
@@ -11,11 +9,19 @@ from drlctl.runtime.messages import IDLE_PERIOD_S
 KEEP_S = 1.25 * IDLE_PERIOD_S
 """A process is listed for this long after its last unreadable message.
 
-Idle devices send one in each period.
+Idle devices send one in each period, so with a shorter time they would come and go. With a much
+longer one, a process that has gone would stay in the status.
 """
 MAX_LISTED = 16
+"""The most processes in a status. The one that was heard longest ago gives way.
+
+A few show what must be upgraded, and a whole fleet would swamp the status.
+"""
 MAX_NOTED = 1000
-"""Most processes that are logged, so that others cannot fill the disk."""
+"""The most processes that are logged, so that others cannot fill the disk.
+
+Later ones are not logged at all, so a much lower limit would hide part of a large fleet.
+"""
 
 
 class OtherVersions:
@@ -41,22 +47,15 @@ class OtherVersions:
             return []
 
         self._noted.add((name, error.is_older))
-        return [
-            Note(
-                text="another version of drlctl is refused",
-                details={"reason": sentence},
-                level="warning",
-            )
-        ]
+        details = {"reason": sentence}
+        return [Note(text="another version of drlctl is refused", details=details, level="warning")]
 
     def forget(self, sender: str) -> None:
         """The sender has gone, or was upgraded."""
         self._latest.pop(sender, None)
 
     def list_sentences(self, at_s: float) -> tuple[str, ...]:
-        """One sentence for each recently heard process of another version, which says which side
-        must be upgraded.
-        """
+        """One sentence for each recently heard process, which says which side must be upgraded."""
         return tuple(
             sentence
             for sentence, heard_at_s in self._latest.copy().values()

@@ -1,5 +1,4 @@
-"""Health warnings from a node's counters: too many of its recent requests have failed, or were
-decided by the fallback.
+"""Health warnings for a node whose recent requests fail, or use the fallback, too often.
 
 NodeMachine calls `find` periodically, and puts the sentences into its Condition, which goes into
 its status and its reports.
@@ -13,16 +12,39 @@ from collections.abc import Mapping
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.health import ProblemKind
 
-RECENT_S, LONGEST_S, ENOUGH_REQUESTS = 60.0, 3600.0, 20
-"""The requests of the last RECENT_S count.
+RECENT_S = 60.0
+"""The requests of this last stretch of time count as recent.
 
-If there are fewer than ENOUGH_REQUESTS, those of up to LONGEST_S ago count too.
+With a much shorter time, a warning could be gone before anyone sees it. With a much longer one, it
+would outlast its cause.
+"""
+LONGEST_S = 3600.0
+"""If fewer than ENOUGH_REQUESTS are recent, those of up to this long ago count too.
+
+So a node with rare requests can be judged at all, and its warnings still end when requests stop.
+"""
+ENOUGH_REQUESTS = 20
+"""The number of requests from which a share of faults means something.
+
+Among this many, one failure is FAILED_SHARE. With many more, a quiet node would be judged by old
+requests.
 """
 FEWEST_FAULTS = 3
-FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
-"""Shares of the recent requests above which failures, and fallbacks, are reported.
+"""The fewest failures, or fallbacks, that are reported.
 
-Each also needs FEWEST_FAULTS cases.
+At 1, a single fault on a quiet node would cause a warning. With many more, such a node could fail
+every request for a long time without one.
+"""
+FAILED_SHARE = 0.05
+"""The share of the recent requests above which failures are reported, unless the SLO allows more.
+
+A much smaller share would warn of the misses in any burst, and a much larger one would hide real
+trouble.
+"""
+FALLBACK_SHARE = 0.2
+"""The share of the recent requests above which fallbacks are reported.
+
+It is larger than FAILED_SHARE because such a request can still get its response.
 """
 REMEDIES = {
     "unanswered": "they still wait, or their clients gave up; reduce the load, or add a server",
@@ -39,8 +61,10 @@ REMEDIES = {
     "failed_internal": "the model failed; see the node's log, and try `drlctl rollback`",
 }
 SATURATED_SHARE = 0.2
-"""If more of the recent requests have waited for the device's event loop, its CPU is the cause of
-their failures.
+"""Failures are blamed on a device's CPU if more than this share of its requests waited for it.
+
+What they wait for is the event loop. A much smaller share would blame the CPU after one stall, and
+a much larger one would advise more servers where they cannot help.
 """
 SATURATED = (
     "its own CPU is saturated, so clients on it may count even more misses; reduce the load, or"
@@ -83,17 +107,13 @@ class RecentFaults:
         num_failed = num_ended - recent["results"]
         num_fallbacks = sum([recent[name] for name in FALLBACKS])
         faults: dict[ProblemKind, str] = {}
-        if (
-            num_failed >= FEWEST_FAULTS
-            and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended
-        ):
+        allowed_share = max(FAILED_SHARE, 1 - (in_time or 1))
+        if num_failed >= FEWEST_FAULTS and num_failed > allowed_share * num_ended:
             cause = max(self._failures, key=recent.__getitem__)
             verb = "missed the SLO for" if cause in ("failed_late", "unanswered") else "failed"
-            is_saturated = recent["waited_for_cpu"] > SATURATED_SHARE * num_ended and cause not in (
-                "failed_bad_input",
-                "failed_internal",
-            )
-            remedy = SATURATED if is_saturated else REMEDIES[cause]
+            is_saturated = recent["waited_for_cpu"] > SATURATED_SHARE * num_ended
+            is_error = cause in ("failed_bad_input", "failed_internal")
+            remedy = SATURATED if is_saturated and not is_error else REMEDIES[cause]
             faults["requests"] = (
                 f"has {verb} {num_failed} of its last {num_ended} requests: {remedy}"
             )

@@ -7,15 +7,24 @@ not one for each request.
 from __future__ import annotations
 
 import traceback
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
 from drlctl.runtime.core.events import Note, Received
 
 FAILURES_S = 10.0
-"""Shortest time between two lines about failed requests."""
+"""The shortest time between two lines about failed requests.
+
+With a much shorter time, an outage would flood the log. With a much longer one, the log would not
+show when the requests failed.
+"""
 CALM_S = 5.0
-"""Time without a refusal after which an overload is over."""
+"""The time without a refusal after which an overload is over.
+
+It spans several checks, so that an overload that comes in bursts is logged as one. A much longer
+time would merge separate ones.
+"""
 FALLBACK_REASONS = ("drift", "no_decision", "bad_decisions", "decision_timeouts")
 """Counters that say why the fallback decided."""
 
@@ -24,88 +33,71 @@ class StateNotes:
     """Compares the counters of a node with those of the last call."""
 
     def __init__(self) -> None:
-        self._decisions: dict[str, int] = {}
-        self._failures: dict[str, int] = {}
+        self._before = Counter[str]()
+        """The counters at the last call."""
+        self._before_failures = Counter[str]()
+        """The counters at the last look at the failures."""
         self._failures_at_s = 0.0
         self._falls_back = False
-        self._has_noted_limit = False
-        self._num_refused = self._num_again = 0
         self._refused_at_s: float | None = None
         """When a request was last refused because of overload; None without an overload."""
 
     def check(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
         """The notes about the changes in the counters since the last call."""
+        now = Counter(counters)
+        new = now - self._before
         notes = [
-            *self._check_overload(counters, at_s),
-            *self._check_failures(counters, at_s),
-            *self._check_fallback(counters),
+            *self._check_overload(new["failed_overload"], at_s),
+            *self._check_failures(now, at_s),
+            *self._check_fallback(new),
         ]
-        if (num_again := counters.get("decided_again", 0)) > self._num_again:
-            notes.append(
-                Note(
-                    text="requests were tried elsewhere",
-                    details={"requests": num_again - self._num_again},
-                )
-            )
-            self._num_again = num_again
-        if counters.get("over_max_similarity") and not self._has_noted_limit:
-            notes.append(
-                Note(
-                    text="decisions that exceed max_similarity are not carried out", level="warning"
-                )
-            )
-            self._has_noted_limit = True
+        if new["decided_again"]:
+            details = {"requests": new["decided_again"]}
+            notes.append(Note(text="requests were tried elsewhere", details=details))
+        if new["over_max_similarity"] and not self._before["over_max_similarity"]:
+            text = "decisions that exceed max_similarity are not carried out"
+            notes.append(Note(text=text, level="warning"))
+
+        self._before = now
         return notes
 
-    def _check_overload(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
+    def _check_overload(self, num_refused: int, at_s: float) -> list[Note]:
         was_overloaded = self._refused_at_s is not None
-        num_refused = counters.get("failed_overload", 0)
-        if num_refused > self._num_refused:
-            details: dict[str, str | float] = {"refused": num_refused - self._num_refused}
-            self._num_refused = num_refused
+        if num_refused:
             self._refused_at_s = at_s
             if was_overloaded:
                 return []
+            details = {"refused": num_refused}
             return [Note(text="overload: requests are refused", details=details, level="warning")]
         if self._refused_at_s is not None and at_s - self._refused_at_s > CALM_S:
             self._refused_at_s = None
             return [Note(text="the overload is over")]
         return []
 
-    def _check_failures(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
+    def _check_failures(self, now: Counter[str], at_s: float) -> list[Note]:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
-        now = {
+        failures = {
             name: count
-            for name, count in counters.items()
+            for name, count in (now - self._before_failures).items()
             if name.startswith(("failed_", "refused_")) and name != "failed_late"
         }
-        new = _count_growth(now, self._failures)
-        self._failures = now
+        self._before_failures = now
 
         # A refused request may still have got its response.
-        if not any(name.startswith("failed_") for name in new):
+        if not any(name.startswith("failed_") for name in failures):
             return []
 
         self._failures_at_s = at_s
-        return [Note(text="requests failed", details=new, level="warning")]
+        return [Note(text="requests failed", details=failures, level="warning")]
 
-    def _check_fallback(self, counters: Mapping[str, int]) -> list[Note]:
-        now = {name: counters.get(name, 0) for name in ("requests", "fallbacks", *FALLBACK_REASONS)}
-        new = _count_growth(now, self._decisions)
-        self._decisions = now
-        num_fallbacks = new.pop("fallbacks", 0)
-        num_requests = new.pop("requests", 0)
-        if not self._falls_back and 2 * num_fallbacks > num_requests:
+    def _check_fallback(self, new: Counter[str]) -> list[Note]:
+        if not self._falls_back and 2 * new["fallbacks"] > new["requests"]:
             self._falls_back = True
-            return [
-                Note(
-                    text="the fallback decides",
-                    details=new or {"reason": "there is no policy"},
-                    level="warning",
-                )
-            ]
-        if self._falls_back and num_requests and not num_fallbacks:
+            reasons = {name: new[name] for name in FALLBACK_REASONS if new[name]}
+            details: Mapping[str, str | float] = reasons or {"reason": "there is no policy"}
+            return [Note(text="the fallback decides", details=details, level="warning")]
+        if self._falls_back and new["requests"] and not new["fallbacks"]:
             self._falls_back = False
             return [Note(text="the fallback no longer decides")]
         return []
@@ -121,12 +113,3 @@ def make_fault_note(event: object, exc: Exception) -> Note:
         "at": f"{Path(where.filename).name}:{where.lineno}",
     }
     return Note(text="an event caused an error and is dropped", details=details, level="error")
-
-
-def _count_growth(now: Mapping[str, int], before: Mapping[str, int]) -> dict[str, int]:
-    """The counters that have grown, and by how much."""
-    return {
-        name: count - before.get(name, 0)
-        for name, count in now.items()
-        if count > before.get(name, 0)
-    }

@@ -13,16 +13,33 @@ from typing import Any
 from drlctl.runtime.messages import Trends
 
 ARRIVAL_SMOOTHING_S = 1.0
-"""Time constant T of an observation's `arrival_rate_per_s`: rate <- rate * exp(-gap / T) + 1 / T at
-each arrival.
+"""The time constant T of an observation's `arrival_rate_per_s`.
+
+At each arrival, rate <- rate * exp(-gap / T) + 1 / T. With a much shorter time, the rate would show
+little but the latest arrival. With a much longer one, it would miss bursts.
 """
-LONG, SHORT = 32, 4
-"""Numbers of requests that the averages span. The first requests all have the same weight."""
-LEAST_GAP_S, LEAST_RATE_BYTES_PER_S = 1e-4, 1e-6
-"""Added to gaps and rates, because a geometric mean never leaves zero."""
+LONG = 32
+"""The number of requests that the averages span. The first requests all have the same weight.
+
+With far fewer they would show noise, and with far more they would lag behind a change of the site.
+"""
+SHORT = 4
+"""The number of requests that the average of the recent gaps spans.
+
+It is far below LONG, so that the two averages differ soon after a burst begins or ends.
+"""
+LEAST_GAP_S = 1e-4
+"""Added to each gap, because a geometric mean never leaves zero.
+
+It is small enough to leave the gaps of ordinary workloads almost unchanged.
+"""
+LEAST_RATE_BYTES_PER_S = 1e-6
+"""Added to each rate for the same reason. It is far below the rate of any working link."""
 LARGEST_REPORT = 20.0
-"""Cap on loads, and on backlogs in seconds, so that one report of a broken edge does not stay in
-the mean for long.
+"""The cap on loads, and on backlogs in seconds.
+
+It keeps one report of a broken edge from staying in the mean for long. A much lower cap would also
+cut off the reports of an edge that is merely overloaded.
 """
 
 
@@ -69,15 +86,21 @@ def advance_averages(
     gap_s = gap_s + LEAST_GAP_S
     rate = rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
     of_recent = max(of_gap, 1 / SHORT)
-    mean_rate = math.pow(before.uplink_bytes_per_s, 1 - weight) * math.pow(rate, weight)
+    mean_rate = _blend_geometric(before.uplink_bytes_per_s, rate, weight)
     spread = abs(rate - mean_rate) / (rate + mean_rate)
     return (
-        math.pow(before.gap_s, 1 - of_gap) * math.pow(gap_s, of_gap),
-        math.pow(before.recent_gap_s, 1 - of_recent) * math.pow(gap_s, of_recent),
+        _blend_geometric(before.gap_s, gap_s, of_gap),
+        _blend_geometric(before.recent_gap_s, gap_s, of_recent),
         mean_rate,
-        before.uplink_spread + weight * (spread - before.uplink_spread),
-        before.edge_backlog_s
-        + weight * (min(edge_backlog_s, LARGEST_REPORT) - before.edge_backlog_s),
-        before.neighbours_load
-        + weight * (min(neighbours_load, LARGEST_REPORT) - before.neighbours_load),
+        _blend_arithmetic(before.uplink_spread, spread, weight),
+        _blend_arithmetic(before.edge_backlog_s, min(edge_backlog_s, LARGEST_REPORT), weight),
+        _blend_arithmetic(before.neighbours_load, min(neighbours_load, LARGEST_REPORT), weight),
     )
+
+
+def _blend_arithmetic(mean: float, value: float, weight: float) -> float:
+    return mean + weight * (value - mean)
+
+
+def _blend_geometric(mean: float, value: float, weight: float) -> float:
+    return math.pow(mean, 1 - weight) * math.pow(value, weight)
