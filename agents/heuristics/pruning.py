@@ -1,6 +1,6 @@
 """Rules of thumb with which heuristics discard allowed decisions.
 
-They are those of the action mask (envs/cost/advice.py), and two more. A *blocking* decision
+They are those of the action mask (envs/cost/action_mask.py), and two more. A *blocking* decision
 occupies a busy device on which every request must begin, so that the link and the server run idle.
 A *hopeless* decision is far more likely to miss its deadline than the cheapest one.
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.envs.cost.advice import Advice
+from drlctl.envs.cost.action_mask import ActionMask
 from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -44,13 +44,13 @@ class Pruning:
         self._predictor = predictor
         self._model = model = predictor.cost_model
         self._occupancy = Occupancy(model)
-        self._advice = Advice(predictor)
+        self._action_mask = ActionMask(predictor)
 
     def find_unpruned(self, raw: RawState, timeline: Timeline) -> BoolArray:
         """The allowed decisions that no rule discards. At least one of them remains."""
         allowed = self._predictor.find_allowed(raw, timeline).T
-        other_cost = self._advice.compute_other_cost(timeline)
-        kept = allowed & ~self._advice.find_detours(allowed, timeline, other_cost)
+        other_cost = self._action_mask.compute_other_cost(timeline)
+        kept = allowed & ~self._action_mask.find_detours(allowed, timeline, other_cost)
 
         if self._model.always_starts_on_device and raw.contention is None:
             can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (

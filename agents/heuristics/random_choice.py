@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.base import Heuristic
-from drlctl.envs.cost.advice import Advice
+from drlctl.envs.cost.action_mask import ActionMask
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -16,7 +16,7 @@ class RandomChoice(Heuristic):
     def __init__(self, action_set: CostModel) -> None:
         super().__init__("random", action_set)
         self._rng = np.random.default_rng(0)
-        self._advice = Advice(self.predictor)
+        self._action_mask = ActionMask(self.predictor)
 
     def reset(self, seed: int) -> None:
         """Seed the generator."""
@@ -29,5 +29,5 @@ class RandomChoice(Heuristic):
     def _mask_values(self, raw: RawState) -> FloatArray:
         """The agent's action mask, without the further pruning of heuristics."""
         timeline = self.predictor.run(raw)
-        mask = self._advice.narrow(self.predictor.find_allowed(raw, timeline).T, timeline)
+        _, mask = self._action_mask.compute(raw, timeline)
         return np.where(mask, self.values(raw), np.inf)

@@ -1,5 +1,7 @@
-"""The contract of graceful degradation, as part of the action mask: a degraded decision is allowed
-only if nothing better suffices.
+"""The two rules of the action mask (action_mask.py) for graceful degradation.
+
+The contract of graceful degradation is that a degraded decision is allowed only if nothing better
+suffices. `drop_needlessly_degraded` implements it.
 
 A decision suffices if it is very likely on time, is cheap at the present prices of the budgets, and
 leaves time for the next requests. About `arrival rate * wait` requests arrive while this one waits
@@ -8,8 +10,10 @@ lasting overload the wait settles where the best variant that keeps up is just s
 
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy
 chooses among them. A server that sheds requests reports pressure, which calls for more reserve on
-all its devices. `drop_overloading` then removes those that would let the queue grow until requests
-are shed. That is advice, and no rule of the owner. It was developed on busy_site's row `3x`. The
+all its devices.
+
+`drop_overloading` then removes the decisions that would let the queue grow until requests are shed.
+That is a rule of thumb, and no rule of the owner. It was developed on busy_site's row `3x`. The
 other constants are not tuned. `python -m benchmarks.serving.busy_site.simulated --degrade` shows
 their effect.
 """
@@ -27,8 +31,7 @@ from drlctl.runtime.core.latency import SAFETY_SHARE
 from drlctl.runtime.messages.common import LossLevel
 
 MAX_RISK = 0.05
-"""Limit of a sufficient decision's probability of a miss, plus the budgets' price of it in misses.
-"""
+"""The highest risk of a sufficient decision. See `DegradationMask.drop_needlessly_degraded`."""
 FOLLOWING_SHARE = 0.5
 """The share of the next requests for which time is reserved.
 
@@ -39,7 +42,10 @@ PRESSURE_FACTOR = 3.0
 
 
 class DegradationMask:
-    """The mask for the D decisions of a cost model with loss levels."""
+    """Applies both rules to the D decisions of a cost model with loss levels.
+
+    All arrays are [D, N], for N requests.
+    """
 
     def __init__(self, cost_model: CostModel) -> None:
         is_degraded = np.array(cost_model.loss_levels) == LossLevel.DEGRADED
@@ -47,27 +53,33 @@ class DegradationMask:
         """[D, 1] the expected error of each degraded decision, and -1 for the others."""
         self._occupancy = Occupancy(cost_model)
 
-    def apply(
+    def drop_needlessly_degraded(
         self,
         allowed: npt.NDArray[np.bool_],
         state: Inputs,
-        risk: FloatArray,
         latency_s: FloatArray,
         wait_s: FloatArray,
         link_s: FloatArray,
+        *,
+        risk: FloatArray,
     ) -> npt.NDArray[np.bool_]:
-        """`allowed` without the needlessly degraded decisions.
+        """Remove the degraded decisions that are less accurate than the best sufficient one.
 
-        All arrays are [D, N]. `link_s`: the time on the slower link.
+        Args:
+            allowed: The decisions that the earlier rules have left.
+            state: The states of the N requests.
+            latency_s: The predicted latency.
+            wait_s: The part of the latency that is spent in queues.
+            link_s: The sending time on the slower link.
+            risk: The probability of a miss, plus the budgets' price of the decision in misses.
         """
-        reserve_s = self._reserve_s(state, latency_s, wait_s, link_s) + SAFETY_SHARE * (
-            state["waited_s"] + state.deadline_s
-        )
+        safety_s = SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
+        reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s) + safety_s
         suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)
-        needed: npt.NDArray[np.bool_] = self._errors <= np.where(
-            suffices, self._errors, np.inf
-        ).min(axis=0)
-        return allowed & needed
+
+        least_error = np.where(suffices, self._errors, np.inf).min(axis=0)
+        is_as_accurate: npt.NDArray[np.bool_] = self._errors <= least_error
+        return allowed & is_as_accurate
 
     def drop_overloading(
         self,
@@ -77,29 +89,29 @@ class DegradationMask:
         wait_s: FloatArray,
         link_s: FloatArray,
     ) -> npt.NDArray[np.bool_]:
-        """`allowed` without the decisions that leave the next requests too little time, if a less
-        accurate one leaves more.
+        """Remove the decisions that do not keep up, if a less accurate one does.
+
+        A decision keeps up if it is on time and leaves enough time for the next requests. If none
+        leaves enough, those that come closest count. The arguments are those of
+        `drop_needlessly_degraded`.
         """
         is_on_time = allowed & (latency_s <= state.deadline_s)
-        needed_s = np.where(
-            is_on_time, latency_s + self._reserve_s(state, latency_s, wait_s, link_s), np.inf
-        )
-        keeps_up: npt.NDArray[np.bool_] = is_on_time & (
-            needed_s <= np.maximum(state.deadline_s, needed_s.min(axis=0))
-        )
-        has_no_alternative: npt.NDArray[np.bool_] = self._errors >= np.where(
-            keeps_up, self._errors, -1.0
-        ).max(axis=0)
+        reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s)
+        needed_s = np.where(is_on_time, latency_s + reserve_s, np.inf)
+        limit_s = np.maximum(state.deadline_s, needed_s.min(axis=0))
+        keeps_up: npt.NDArray[np.bool_] = is_on_time & (needed_s <= limit_s)
+
+        largest_error = np.where(keeps_up, self._errors, -1.0).max(axis=0)
+        has_no_alternative: npt.NDArray[np.bool_] = self._errors >= largest_error
         return keeps_up | (allowed & has_no_alternative)
 
-    def _reserve_s(
+    def _compute_reserve_s(
         self, state: Inputs, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
     ) -> FloatArray:
-        """The time for the requests that arrive while this one waits."""
+        """Compute the time to reserve for the requests that arrive while this one waits."""
         num_following = state["arrival_rate_per_s"] * (state["waited_s"] + wait_s)
-        following_s = (
-            FOLLOWING_SHARE * num_following * self._occupancy.find_bottleneck_s(state, link_s)
-        )
+        bottleneck_s = self._occupancy.find_bottleneck_s(state, link_s)
+        following_s = FOLLOWING_SHARE * num_following * bottleneck_s
         if state.pressure is None:
             return following_s
         return following_s + PRESSURE_FACTOR * state.pressure * latency_s

@@ -41,7 +41,7 @@ larger that their correction needs the square of the size. All compute times and
 proportional to a request's `input_scale`.
 
 `compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the
-owner's rules.
+first four rules of the action mask (envs/cost/action_mask.py).
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous. So are those of a
 Timeline. A Prediction has [N, D].
@@ -79,7 +79,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
-from drlctl.runtime.energy.model import estimate_request_joules
+from drlctl.runtime.energy.model import RadioStates, estimate_request_joules
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.messages import Observation
 from drlctl.runtime.messages.common import LossLevel
@@ -126,12 +126,16 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     cost: FloatArray
     """Expected price."""
     allowed: BoolArray
-    """False if the decision needs an unreachable tier, whose predictions are meaningless, or breaks
-    a limit on privacy or losses.
+    """Whether the decision is allowed.
+
+    It is not if it needs an unreachable tier, whose predictions are meaningless, or breaks a limit
+    on privacy or losses.
     """
     device_s: FloatArray
     uplink_s: FloatArray
-    """Waiting, sending, delay in both directions, overhead, and sending the result; wan_s likewise.
+    """Time on the uplink: waiting, sending, both delays, overhead, and sending the result.
+
+    `wan_s` is the same for the wan.
     """
     edge_s: FloatArray
     wan_s: FloatArray
@@ -154,7 +158,10 @@ _AT = {name: index for index, name in enumerate(ROWS)}
 
 
 class Timeline:
-    """Results of a prediction in reused buffers, valid until the next prediction with the same N."""
+    """The results of a prediction, in buffers that the next prediction with the same N reuses.
+
+    The arrays that are named after ROWS are views of `rows`.
+    """
 
     def __init__(
         self, num_rows: int, num: int, dtype: npt.DTypeLike, inputs: Inputs | None = None
@@ -164,11 +171,13 @@ class Timeline:
         """[ROWS, V or D, N]"""
         self.linear = self.rows[: len(LINEAR)].reshape(-1, num)
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
-        self.latency_s, self.wait_s, self.miss, self.cost = (
-            self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost")
-        )
-        self.charged, self.sending = (self.rows[_AT[name]] for name in ("charged", "sending"))
-        self.extra_joules = self.rows[_AT["extra_joules"]]
+        self.latency_s = self["latency_s"]
+        self.wait_s = self["wait_s"]
+        self.miss = self["miss"]
+        self.cost = self["cost"]
+        self.charged = self["charged"]
+        self.sending = self["sending"]
+        self.extra_joules = self["extra_joules"]
         self.extra_joules[:] = 0.0
         self.charges = self.rows[_AT[CHARGES[0]] : _AT[CHARGES[-1]] + 1]
         self.charges_by_decision = self.charges.transpose(1, 0, 2)
@@ -176,6 +185,7 @@ class Timeline:
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
         self.uplink_s = self["uplink_s"]
         self.wan_s = self["wan_s"]
+
         self.input_scale: FloatArray | None = None
         self.more_bytes: FloatArray | None = None
         """[N]: bytes by which each image or packed input is larger than the mean.
@@ -183,49 +193,85 @@ class Timeline:
         It is None if no size is known.
         """
         self.size_powers: FloatArray | None = None
-        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for images that are tensors, and 0 for
-        files.
+        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for inputs that are tensors.
 
-        It is None if all are files.
+        It is 0 for files, and None if all inputs are files.
         """
         self.mixed: Timeline | None = None
-        """For a timeline of exit paths: the buffers for the means of each decision, which share its
-        inputs.
+        """For a timeline of exit paths, the buffers for each decision's means.
+
+        Both timelines share their `inputs`.
         """
         self.contended: RawState | None = None
         """The states, if they have any contention."""
         self.goal_prices: Any = NO_PRICES
-        """The goals' prices of a miss, a byte and a joule in the unit of the objective, each [N] or
-        0.
+        """The goals' prices of a miss, a byte and a joule, in the unit of the objective.
+
+        Each is [N] or 0.
         """
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
         return self.rows[_AT[name]]
 
+    def compute_slower_link_s(self) -> FloatArray:
+        """Compute the sending time on the slower of uplink and wan, [V or D, N]."""
+        return np.maximum(self.uplink_s, self.wan_s)
+
 
 class Predictor:
-    """Predictions for a cost model's decisions.
+    """Predicts the latency, energy and cost of every decision of a cost model.
 
-    Use one instance per thread, because buffers are reused.
+    Start with `predict_one`. The other methods work on a batch of N observations, called states. In
+    shapes, D is the number of decisions, and V the number of their exit paths. Use one instance per
+    thread, because buffers are reused.
+
+    Args:
+        cost_model: The decisions, with their compute times, payload sizes and accuracies.
+        dtype: The precision of the arithmetic.
+
+    Example:
+        >>> import drlctl, gymnasium
+        >>> env = gymnasium.make("drlctl/Placement-v0").unwrapped
+        >>> _ = env.reset(seed=1)
+        >>> predicted = drlctl.Predictor(env.cost_model).predict_one(env.observed)
+        >>> predicted.latency_s.shape  # one value for each decision
+        (8,)
+        >>> env.cost_model.decisions[predicted.latency_s.argmin()].label()  # the fastest
+        'int8 x0 d3-e3'
+        >>> env.close()
     """
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64) -> None:
-        """`dtype`: the precision of the arithmetic."""
         self.cost_model = cost_model
         self.uses = find_uses(cost_model)
+        self.price_of_miss = price_miss(cost_model.objective, cost_model.deadline_s)
         self._dtype = np.dtype(dtype)
-        self._mixture = (
-            cost_model.mixture.astype(dtype)
-            if cost_model.num_exit_paths > cost_model.num_decisions
-            else None
-        )
+        self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype))
+        self._mixture: FloatArray | None = None
         """[D, V] the probability of each exit path under each decision.
 
         It is None if each decision has only one.
         """
-        self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype))
+        if cost_model.num_exit_paths > cost_model.num_decisions:
+            self._mixture = cost_model.mixture.astype(dtype)
+
+        # For the latency and the probability of a miss.
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
+        self._sends = self.uses["uplink"].astype(dtype)
+        self._on_edge = self.uses["edge"].astype(dtype)
+
+        # For the energy.
+        self._radio = _find_costly_radio_states(cost_model)
+        device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
+        joules_per_s = cost_model.compute_power.compute_above_idle_joules(1.0)
+        self._computing_joules = joules_per_s * device_s[:, :, None]
+        """[2, V, 1] the device's compute energy: for a file of mean size, and per further byte."""
+        self._joules_per_byte = estimate_request_joules(
+            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0
+        )
+
+        # For the cost.
         expected = build_expected_quantities(cost_model)
         self._quantities = np.stack(expected, axis=1).astype(dtype)
         """[V, QUANTITIES, CHARGES]"""
@@ -233,39 +279,19 @@ class Predictor:
         """[V, 1, CHARGES]; None if the price is not linear in the quantities."""
         if is_linear(cost_model.objective):
             self._charge_prices = price(cost_model.objective, expected)[:, None].astype(dtype)
-        self._sends = self.uses["uplink"].astype(dtype)
-        self._on_edge = self.uses["edge"].astype(dtype)
-        self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
-        objective = cost_model.objective
-        self.price_of_miss = price_miss(objective, cost_model.deadline_s)
-        self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
-        self._degradation = (
-            DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
-        )
-        self._fleet = FleetPrice(cost_model, dtype)
-        self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
+
+        # For the action mask.
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
+        self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
+        self._degradation: DegradationMask | None = None
+        if LossLevel.DEGRADED in cost_model.loss_levels:
+            self._degradation = DegradationMask(cost_model)
+
+        # For the queue cost.
+        self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
+        self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
+        self._fleet = FleetPrice(cost_model, dtype)
         self._delays = DelayPrice(cost_model, self._without_uplink[:, 0], dtype)
-        states = cost_model.radio_power.radio_states
-        self._radio = (
-            states
-            if states.has_memory
-            and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake)
-            else None
-        )
-        """None if waking costs a request nothing: the radio has no such states, a table gives the
-        energy, or heartbeats keep it awake.
-        """
-        device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
-        self._computing_joules = (
-            cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
-        )
-        """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for
-        each further byte.
-        """
-        self._joules_per_byte = estimate_request_joules(
-            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0
-        )
 
     @cached_property
     def _files(self) -> _FileEffects:
@@ -276,91 +302,118 @@ class Predictor:
         return Predictor(self.cost_model, self._dtype)
 
     def run(self, raw: RawState) -> Timeline:
-        """Predict every decision in N states. Returns this instance's buffers, [., D, N]."""
-        timeline = exit_paths = self.run_exit_paths(raw)
-        if self._mixture is not None:
-            if exit_paths.mixed is None:
-                exit_paths.mixed = Timeline(
-                    len(self._mixture), len(raw), self._dtype, exit_paths.inputs
-                )
-            timeline = exit_paths.mixed
-            np.matmul(self._mixture, exit_paths.rows, out=timeline.rows)
-            timeline.contended = exit_paths.contended
-            timeline.goal_prices = exit_paths.goal_prices
+        """Predict every decision in N states, into reused buffers.
+
+        Args:
+            raw: The N states.
+
+        Returns:
+            This instance's buffers, with rows [D, N]. The next prediction for N states overwrites
+            them.
+        """
+        exit_paths = self.run_exit_paths(raw)
+        if self._mixture is None:
+            return exit_paths
+
+        if exit_paths.mixed is None:
+            num_decisions = len(self._mixture)
+            exit_paths.mixed = Timeline(num_decisions, len(raw), self._dtype, exit_paths.inputs)
+
+        timeline = exit_paths.mixed
+        np.matmul(self._mixture, exit_paths.rows, out=timeline.rows)
+        timeline.contended = exit_paths.contended
+        timeline.goal_prices = exit_paths.goal_prices
         return timeline
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
-        """Predict every exit path in N states. Returns this instance's buffers, [., V, N]."""
+        """Predict every exit path in N states, into reused buffers.
+
+        Args:
+            raw: The N states.
+
+        Returns:
+            This instance's buffers, with rows [V, N]. The next prediction for N states overwrites
+            them.
+        """
         timeline = self._exit_paths[raw.matrix.shape[1]]
         had_factors = timeline.inputs.has_factors
         timeline.inputs.fill(raw, self.cost_model)
         timeline.input_scale = raw.input_scale
         timeline.contended = raw if raw.contention is not None else None
 
-        # 1. The linear terms, corrected for the size of each image.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
-        timeline.more_bytes = None
+        self._correct_for_input_size(timeline, raw)
+        self._fill_latency(timeline)
+        self._fill_extra_joules(timeline, had_factors=had_factors)
+        self._fill_cost(timeline, raw)
+        return timeline
 
-        # Usually saves a call.
-        if (
-            input_bytes := raw.file_bytes if raw.tensor_bytes is None else raw.input_bytes
-        ) is not None:
-            unscaled_bytes = (
-                input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
-            )
-            timeline.more_bytes = np.subtract(
-                unscaled_bytes, self._files.mean_bytes, dtype=self._dtype
-            ) * (input_bytes > 0)
-            timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
-            timeline.size_powers = (
-                _compute_powers(timeline.more_bytes, raw.tensor_bytes)
-                if raw.tensor_bytes is not None
-                else None
-            )
-            if timeline.size_powers is not None:
-                timeline.linear += (
-                    self._files.tensor_terms
-                    @ (timeline.inputs.columns * timeline.size_powers[:, None])
-                ).sum(axis=0)
+    def _correct_for_input_size(self, timeline: Timeline, raw: RawState) -> None:
+        """Correct the linear terms, which assume a file of mean size, for each request's input."""
+        input_bytes = raw.input_bytes
+        if input_bytes is None:
+            timeline.more_bytes = None
+            return
 
-        # 2. The total wait, the latency, and the probability of a miss.
+        columns = timeline.inputs.columns
+        unscaled_bytes = input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
+        has_size = input_bytes > 0
+        above_mean_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype)
+        timeline.more_bytes = above_mean_bytes * has_size
+        timeline.linear += self._files.linear @ (columns * timeline.more_bytes)
+
+        if raw.tensor_bytes is None:
+            timeline.size_powers = None
+        else:
+            timeline.size_powers = _compute_powers(timeline.more_bytes, raw.tensor_bytes)
+            by_power = self._files.tensor_terms @ (columns * timeline.size_powers[:, None])
+            timeline.linear += by_power.sum(axis=0)
+
+    def _fill_latency(self, timeline: Timeline) -> None:
+        """Add the total wait to the latency, and fill the rows `miss`, `charged` and `sending`."""
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
-        deadlines = timeline.inputs.deadline_s
+
         timeline.miss[:] = estimate_miss(
             timeline.inputs,
-            self._sends,
-            self._on_edge,
-            timeline.latency_s,
-            timeline.late_s[0],
-            timeline.uplink_s,
+            sends=self._sends,
+            on_edge=self._on_edge,
+            latency_s=timeline.latency_s,
+            device_wait_s=timeline.late_s[0],
+            sending_s=timeline.uplink_s,
         )
-
-        # 3. The other rows of CHARGES.
-        np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
+        np.minimum(timeline.latency_s, timeline.inputs.deadline_s, out=timeline.charged)
         timeline.sending[...] = timeline.uplink_s
+
+    def _fill_extra_joules(self, timeline: Timeline, *, had_factors: bool) -> None:
+        """Fill in the energy of waking the radio, and of a device that has another speed.
+
+        `had_factors` is the value that `Inputs.has_factors` had in the previous prediction.
+        """
+        state = timeline.inputs
         if self._radio is not None:
+            # The radio is idle twice: before the request, and until its response.
+            before_s = np.minimum(state["radio_idle_s"], state["recent_gap_s"])
             until_response_s = np.maximum(timeline.charged - timeline.sending, 0.0)
-            idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
-            # The radio is idle twice: before the request, and until its response. Item 1 of a wake
-            # cost is its energy.
-            joules = (
-                compute_wake_cost(self._radio, idle_s)[1]
-                + compute_wake_cost(self._radio, until_response_s)[1]
-            )
-            np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
+            _, before_joules = compute_wake_cost(self._radio, before_s)
+            _, until_response_joules = compute_wake_cost(self._radio, until_response_s)
+            wake_joules = before_joules + until_response_joules
+            np.multiply(self.uses["uplink"], wake_joules, out=timeline.extra_joules)
         elif had_factors:
             timeline.extra_joules[:] = 0.0  # the buffer still has the joules of the last call
 
         # The device may be faster or slower than the cost model's, by the factor `device_time`.
-        if timeline.inputs.has_factors:
+        if state.has_factors:
             joules, per_byte = self._computing_joules
             if timeline.more_bytes is not None:
                 joules = joules + per_byte * timeline.more_bytes
-            timeline.extra_joules += joules * (timeline.inputs.device_time - 1)
+            timeline.extra_joules += joules * (state.device_time - 1)
 
-        # 4. The cost. A linear price needs only one more matrix product.
-        if self._charge_prices is not None and raw.input_scale is None and raw.tensor_bytes is None:
+    def _fill_cost(self, timeline: Timeline, raw: RawState) -> None:
+        """Fill in the price of the expected quantities, including the prices of goals."""
+        has_usual_inputs = raw.input_scale is None and raw.tensor_bytes is None
+        if self._charge_prices is not None and has_usual_inputs:
+            # A linear price needs only one more matrix product.
             np.matmul(
                 self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision
             )
@@ -373,10 +426,16 @@ class Predictor:
         if raw.prices is not None:
             timeline.goal_prices = (self.price_of_miss * raw.prices).astype(self._dtype)
             timeline.cost += self.price_goals(timeline)
-        return timeline
 
     def price_goals(self, timeline: Timeline) -> FloatArray:
-        """[V, N] the part of the cost that the prices of goals add."""
+        """Compute the part of the cost that the prices of the device's goals add.
+
+        Args:
+            timeline: The result of `run_exit_paths`.
+
+        Returns:
+            The goals' price of each exit path's misses, traffic and energy, [V, N].
+        """
         per_miss, per_byte, per_joule = timeline.goal_prices
         expected = self.compute_quantities(timeline)
         traffic_bytes = expected.uplink_bytes + self._sends * self.cost_model.result_bytes
@@ -387,115 +446,172 @@ class Predictor:
     def compute_queue_cost(
         self, timeline: Timeline, factors: FloatArray | None = None
     ) -> FloatArray:
-        """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer
-        because of the decision.
+        """Add the price of the delay that each decision causes other requests to its own cost.
 
-        `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its
-        `fleet_factors`. Contention is the work of other devices that the servers report. With it, a
-        decision pays for the time that those devices lose, and for the risk that their work makes
-        it miss. `crowd`, from 0 to 1, grows with their requests (envs/cost/fleet_price.py). The
-        first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
+        Later requests of this device wait longer because of a decision. If the servers report work
+        of other devices (contention), a decision also pays for the time that those devices lose,
+        and for the risk that their work makes it miss (envs/cost/fleet_price.py).
+
+        Args:
+            timeline: The result of `run`.
+            factors: Replacements for the cost model's factors, [3, N] or [8, N]. The first 3 rows
+                replace `queue_factors`, and any further rows replace `fleet_factors`.
+
+        Returns:
+            The cost including these prices, [D, N].
         """
         raw = timeline.contended
         state = timeline.inputs
         goal_price = timeline.goal_prices[0]
-        of_queues = self._queue_factors if factors is None else factors[:3]
-        if raw is None or raw.contention is None:
-            return timeline.cost + self._delays.price_imposed(
-                state, timeline.imposed_s, of_queues, goal_price
-            )
-        if factors is not None and len(factors) > 3:
-            of_fleet = factors[3:]
-        else:
-            of_fleet = self._fleet.factors
+        queue_factors = self._queue_factors if factors is None else factors[:3]
+        cost = timeline.cost
 
-        crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
-        objective = self.cost_model.objective
-        per_miss = objective.miss + objective.error + goal_price
-        cost = timeline.cost + price_delay(
-            objective, per_miss, state.deadline_s
-        ) * self._fleet.estimate_lost_s(raw, of_fleet)
-        margin = compute_margin(raw.contention, crowd, of_fleet)
-        cost += per_miss * self._fleet.estimate_risk(
-            timeline.latency_s, timeline.miss, state.deadline_s, margin
-        )
-        return cost + self._delays.price_imposed(
-            state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price
-        )
+        if raw is not None and raw.contention is not None:
+            fleet_factors = self._fleet.factors
+            if factors is not None and len(factors) > 3:
+                fleet_factors = factors[3:]
+
+            # The time that other devices lose.
+            objective = self.cost_model.objective
+            per_miss = objective.miss + objective.error + goal_price
+            per_second = price_delay(objective, per_miss, state.deadline_s)
+            cost = cost + per_second * self._fleet.estimate_lost_s(raw, fleet_factors)
+
+            # The risk of a miss. `crowd`, from 0 to 1, grows with the other devices' requests.
+            crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
+            margin = compute_margin(raw.contention, crowd, fleet_factors)
+            cost += per_miss * self._fleet.estimate_risk(
+                timeline.latency_s, timeline.miss, state.deadline_s, margin
+            )
+            queue_factors = queue_factors * (1 + self._crowd_factors * crowd)
+
+        imposed = self._delays.price_imposed(state, timeline.imposed_s, queue_factors, goal_price)
+        return cost + imposed
 
     def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
-        """Expected quantities in each state of a Timeline, arrays [V, N]."""
+        """Compute the expected values of the quantities that the objective prices.
+
+        Args:
+            timeline: The result of `run_exit_paths`.
+
+        Returns:
+            Latency, misses, errors, energy, bytes, leakage and memory, each [V, N].
+        """
         quantities = np.matmul(self._quantities, timeline.charges_by_decision).transpose(1, 0, 2)
         expected = ExpectedQuantities(*quantities)  # views
         scale = timeline.input_scale
+
         if timeline.more_bytes is not None:
             quantities += self._files.quantities * timeline.more_bytes
             # Tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N]
             if timeline.size_powers is not None:
-                expected.energy_joules[:] -= (
-                    self._files.decoding_joules
-                    @ timeline.size_powers[:2]
-                    * (1.0 if scale is None else scale)
-                )
+                decoding_joules = self._files.decoding_joules @ timeline.size_powers[:2]
+                expected.energy_joules[:] -= decoding_joules * (1.0 if scale is None else scale)
+
         if scale is not None:
             # The modelled energy of computing and of the sending time has the scale already.
-            unscaled_joules = (
-                expected.energy_joules
-                if self.cost_model.joules
-                else self._joules_per_byte * expected.uplink_bytes
-            )
+            if self.cost_model.joules:
+                unscaled_joules = expected.energy_joules
+            else:
+                unscaled_joules = self._joules_per_byte * expected.uplink_bytes
             expected.energy_joules[:] += unscaled_joules * (scale - 1)
             expected.uplink_bytes[:] *= scale
             expected.wan_bytes[:] *= scale
         return expected
 
-    def find_allowed(self, raw: RawState, timeline: Timeline | None = None) -> BoolArray:
-        """bool [N, D]: whether the tiers that the decision needs are reachable, and it respects the
-        request's privacy and exactness limits.
+    # ------------------------------------------------------------ rules of the action mask
 
-        `timeline`: the result of the last call, `run(raw)`. Graceful degradation needs it, and
-        otherwise makes that call.
+    def find_allowed(self, raw: RawState, timeline: Timeline | None = None) -> BoolArray:
+        """Find the reachable decisions that keep a request's limits on privacy and losses.
+
+        With graceful degradation, a degraded decision is allowed only if nothing better suffices.
+        These are rules 1 to 4 of the action mask (envs/cost/action_mask.py).
+
+        Args:
+            raw: The N states.
+            timeline: The result of the last call, `run(raw)`. Graceful degradation needs it, and
+                makes that call if it is missing.
+
+        Returns:
+            Whether each decision is allowed in each state, bool [N, D].
         """
-        edge = raw.matrix[ROW["edge_reachable"]] > 0
-        cloud = raw.matrix[ROW["cloud_reachable"]] > 0
-        allowed: BoolArray = (edge | self._without_uplink) & (cloud | self._without_wan)
+        allowed = self._find_reachable(raw)
         if raw.max_similarity is not None:
-            allowed &= self.cost_model.known_similarity[:, None] <= raw.max_similarity
+            allowed &= self._find_private_enough(raw.max_similarity)
         if raw.max_loss is not None:
-            allowed &= self._loss_levels <= raw.max_loss
+            allowed &= self._find_exact_enough(raw.max_loss)
+
         if self._degradation is not None:
             timeline = timeline or self.run(raw)
-            risk = (
-                timeline.miss
-                if raw.prices is None
-                else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
-            )
-            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-            allowed = self._degradation.apply(
-                allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s
+            allowed = self._degradation.drop_needlessly_degraded(
+                allowed,
+                timeline.inputs,
+                timeline.latency_s,
+                timeline.wait_s,
+                timeline.compute_slower_link_s(),
+                risk=self._compute_risk(raw, timeline),
             )
         return allowed.T
 
+    def _find_reachable(self, raw: RawState) -> BoolArray:
+        """Rule 1: find the decisions that need no unreachable server, [D, N]."""
+        reaches_edge = raw.matrix[ROW["edge_reachable"]] > 0
+        reaches_cloud = raw.matrix[ROW["cloud_reachable"]] > 0
+        return (reaches_edge | self._without_uplink) & (reaches_cloud | self._without_wan)
+
+    def _find_private_enough(self, max_similarity: FloatArray) -> BoolArray:
+        """Rule 2: find the decisions that keep each request's privacy limit, [D, N]."""
+        return self.cost_model.known_similarity[:, None] <= max_similarity
+
+    def _find_exact_enough(self, max_loss: FloatArray) -> BoolArray:
+        """Rule 3: find the decisions whose loss level each request accepts, [D or 1, N]."""
+        return self._loss_levels <= max_loss
+
+    def _compute_risk(self, raw: RawState, timeline: Timeline) -> FloatArray:
+        """Add the budgets' price of bytes and joules to the probability of a miss, [D, N].
+
+        That price is measured in misses.
+        """
+        if raw.prices is None:
+            return timeline.miss
+
+        exit_paths = self._exit_paths[len(raw)]
+        miss_price = exit_paths.goal_prices[0] * exit_paths.miss
+        budget_price = (self.price_goals(exit_paths) - miss_price) / self.price_of_miss
+        return timeline.miss + self.cost_model.mixture @ budget_price
+
     def drop_overloading(self, allowed: BoolArray, timeline: Timeline) -> BoolArray:
-        """Under graceful degradation, `allowed` [D, N] without the decisions that let the queue
-        grow, if a less accurate one keeps up.
+        """Remove the decisions that let the queue grow, if a less accurate one keeps up.
+
+        This is rule 7 of the action mask (envs/cost/action_mask.py). It removes nothing without
+        graceful degradation.
+
+        Args:
+            allowed: The decisions to choose from, bool [D, N].
+            timeline: The result of `run`.
+
+        Returns:
+            The remaining decisions, bool [D, N].
         """
         if self._degradation is None:
             return allowed
-        link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+        link_s = timeline.compute_slower_link_s()
         return self._degradation.drop_overloading(
             allowed, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s
         )
 
-    def _price_budgets(self, exit_paths: Timeline) -> FloatArray:
-        """[D, N] the price of each decision's bytes and joules, in misses."""
-        prices = (
-            self.price_goals(exit_paths) - exit_paths.goal_prices[0] * exit_paths.miss
-        ) / self.price_of_miss
-        return self.cost_model.mixture @ prices
+    # ------------------------------------------------------------ predictions in new arrays
 
     def predict(self, raw: RawState) -> Prediction:
-        """Predict every decision in N states, in new arrays [N, D]."""
+        """Predict every decision in N states, into new arrays.
+
+        Args:
+            raw: The N states.
+
+        Returns:
+            The latency and its parts, the probability of a miss, the energy, the cost, and whether
+            the decision is allowed. Each is [N, D].
+        """
         fields: dict[str, Any] = {}
         for name, values in self._compute_components(self.run_exit_paths(raw)).items():
             means = values if self._mixture is None else self._mixture @ values
@@ -503,29 +619,33 @@ class Predictor:
         return Prediction(allowed=self.find_allowed(raw), **fields)
 
     def predict_one(self, observation: Observation) -> Prediction:
-        """Predict every decision for one observation, arrays [D]."""
+        """Predict every decision for one request.
+
+        Args:
+            observation: What the device knows when it decides the request.
+
+        Returns:
+            The same fields as from `predict`, each [D].
+        """
         prediction = self.predict(RawState.from_observation(observation))
         return Prediction(
             **{name: getattr(prediction, name)[0] for name in Prediction.__struct_fields__}
         )
 
     def _compute_components(self, timeline: Timeline) -> dict[str, FloatArray]:
-        """The fields of Prediction for exit paths, [V, N].
+        """Compute the fields of a Prediction for each exit path, [V, N].
 
         The parts are read from the matrix product. Without waiting, a request reaches queue k at
         its backlog minus late(k), and is there until it reaches the next queue that it uses.
         """
         uplink_back_s, wan_back_s = compute_returns_s(self.uses, timeline.inputs)
+        unqueued_s = timeline.latency_s - timeline.wait_s
+        ready_s = unqueued_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s
+
         # `reached_s` is built backwards, from the time at which the response is ready. It ends as
         # five arrays [V, N]: the arrivals at uplink, edge, wan and cloud, and that time. An unused
         # queue gets the time of the next entry.
-        reached_s = [
-            timeline.latency_s
-            - timeline.wait_s
-            - self.cost_model.overheads.base_s
-            - uplink_back_s
-            - wan_back_s
-        ]
+        reached_s = [ready_s]
         for queue, backlog in (
             ("cloud", "cloud_left"),
             ("wan", "wan_queue"),
@@ -534,12 +654,8 @@ class Predictor:
         ):
             # The cloud is used whenever the wan is.
             is_used = self.uses.get(queue, self.uses["wan"])
-            reached_s.insert(
-                0,
-                np.where(
-                    is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]
-                ),
-            )
+            arrival_s = timeline.inputs[backlog] - timeline[f"{queue}_late"]
+            reached_s.insert(0, np.where(is_used, arrival_s, reached_s[0]))
 
         # The request is done with queue k when it would reach the next one, plus its total wait
         # W(k). A part is the time since the last.
@@ -565,25 +681,23 @@ class _FileEffects:
     """Effects of each byte by which an image file is larger than the mean."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
+        self._cost_model = cost_model
+        self._dtype = dtype
         self.mean_bytes = cost_model.mean_input_bytes
         change = cost_model.per_file_byte
-        nothing = np.zeros(cost_model.num_exit_paths)
         self.linear: FloatArray = (
             build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
         )
+
         device = cost_model.compute_power, cost_model.radio_power
-        decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
-        self.decoding_joules = np.transpose(
-            [
-                estimate_request_joules(*device, part_s, nothing, nothing, nothing)
-                for part_s in decoding_s
-            ]
-        )
-        """[V, 2] the device's energy for decoding: for a file of mean size, and for each further
-        byte.
-        """
-        self._cost_model = cost_model
-        self._dtype = dtype
+        nothing = np.zeros(cost_model.num_exit_paths)
+        decoding_joules = [
+            estimate_request_joules(*device, decoding_s, nothing, nothing, nothing)
+            for decoding_s in (cost_model.decoding_s["device_s"], change["device_s"])
+        ]
+        self.decoding_joules = np.transpose(decoding_joules)
+        """[V, 2] the device's decoding energy: for a file of mean size, and per further byte."""
+
         joules: Any = estimate_request_joules(
             *device, change["device_s"], change["uplink_bytes"], nothing, nothing
         )
@@ -592,9 +706,8 @@ class _FileEffects:
             "uplink_bytes": change["uplink_bytes"],
             "wan_bytes": change["wan_bytes"],
         }
-        per_byte = ExpectedQuantities(
-            **dict.fromkeys(ExpectedQuantities._fields, nothing) | effects
-        )
+        no_effects = dict.fromkeys(ExpectedQuantities._fields, nothing)
+        per_byte = ExpectedQuantities(**no_effects | effects)
         self.quantities = np.array(per_byte, dtype)[:, :, None]
         """The change of each quantity per byte, [QUANTITIES, V, 1].
 
@@ -613,26 +726,33 @@ class _FileEffects:
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:
-    """[3, N]: `more_bytes` to the powers 0, 1 and 2 where the input is tensors, and 0 where it is a
-    file.
-    """
+    """Raise `more_bytes` to the powers 0, 1 and 2, [3, N]. Inputs that are files get 0."""
     return np.sign(tensor_bytes) * more_bytes ** np.arange(3)[:, None]
 
 
-def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
-    """bool [D, 1] each: whether the decision never uses the uplink, and whether it never uses the
-    wan.
+def _find_costly_radio_states(cost_model: CostModel) -> RadioStates | None:
+    """Return the radio's states, or None if waking it costs a request nothing.
+
+    That is so if it has no such states, a table gives the energy, or heartbeats keep it awake.
     """
-    (p, q), ends = (
-        np.array([decision.cuts for decision in cost_model.decisions]).T,
-        np.array(cost_model.exit_ends),
-    )
-    end = ends[[decision.exit for decision in cost_model.decisions]]
+    states = cost_model.radio_power.radio_states
+    if not states.has_memory or cost_model.joules or cost_model.heartbeats_keep_radio_awake:
+        return None
+    return states
+
+
+def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
+    """Find the decisions that never use the uplink, and those that never use the wan.
+
+    Both arrays are bool [D, 1].
+    """
+    p, q = np.array([decision.cuts for decision in cost_model.decisions]).T
+    end = np.array([cost_model.exit_ends[decision.exit] for decision in cost_model.decisions])
     return (p >= end)[:, None], (q >= end)[:, None]
 
 
 def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
-    """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].
+    """Build the coefficients of CHARGES for every quantity, float64 [V, CHARGES].
 
     A predicted miss counts as a wrong response.
     """
@@ -644,15 +764,15 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     uplink_bytes = build_constant("uplink_bytes")
     answered = one - miss
     received_bytes = cost_model.result_bytes * find_uses(cost_model)["uplink"] * answered
-    device = cost_model.compute_power, cost_model.radio_power
-    joules: Any = (
-        estimate_request_joules(
-            *device, build_constant("device_s"), uplink_bytes, sending, received_bytes
-        )
-        + extra_joules
-    )
+    joules: Any
     if cost_model.joules:
         joules = build_constant("joules")
+    else:
+        device = cost_model.compute_power, cost_model.radio_power
+        device_s = build_constant("device_s")
+        joules = estimate_request_joules(*device, device_s, uplink_bytes, sending, received_bytes)
+        joules = joules + extra_joules
+
     every = np.ones((cost_model.num_exit_paths, 1))
     return ExpectedQuantities(
         latency_s=every * charged,

@@ -17,14 +17,14 @@ from drlctl.runtime.core.admission import USABLE_SLACK
 
 OF_LATENCY = 0.04
 """Scale of the error, as a share of any latency."""
-OF_UPLINK, OF_SPREAD = 0.13, 1.0
-"""Further scale, as a share of the time on the uplink: with a steady rate, and for each unit of the
-rate's spread.
-"""
-OF_NEIGHBOURS, MOST_NEIGHBOURS = 0.1, 2.0
-"""Further scale on the edge, as a share of the deadline, for each unit of its other users' load;
-and the most load that counts.
-"""
+OF_UPLINK = 0.13
+"""Further scale, as a share of the time on an uplink with a steady rate."""
+OF_SPREAD = 1.0
+"""That share grows by this much for each unit of the rate's spread."""
+OF_NEIGHBOURS = 0.1
+"""Further scale on the edge, as a share of the deadline, for each unit of its other users' load."""
+MOST_NEIGHBOURS = 2.0
+"""The highest load of the edge's other users that counts."""
 OF_OVERDUE = 4.0
 """A late acknowledgement may be the start of an outage.
 
@@ -40,31 +40,37 @@ TINY_S = 1e-9
 
 def estimate_miss(
     state: Inputs,
+    *,
     sends: FloatArray,
     on_edge: FloatArray,
     latency_s: FloatArray,
     device_wait_s: FloatArray,
     sending_s: FloatArray,
 ) -> FloatArray:
-    """The probabilities for V exit paths in N states.
+    """Estimate the probability of a miss for V exit paths in N states, [V, N].
 
-    `sends` and `on_edge` [V, 1] are 1 or 0; the times are [V, N].
+    Args:
+        state: The N states.
+        sends: 1 for the exit paths that use the uplink, and 0 for the others, [V, 1].
+        on_edge: The same for those that compute on the edge.
+        latency_s: The predicted latency, [V, N].
+        device_wait_s: The part of it that is spent in the device's queue.
+        sending_s: The sending time on the uplink.
     """
     deadline_s = state.deadline_s
     outage_s = sends * (OF_OVERDUE * state.uplink_overdue_s)
+
+    # The scale of the prediction's error.
     uplink_s = sending_s + sends * state.uplink_queue
-    scale_s = (
-        OF_LATENCY * latency_s + (OF_UPLINK + OF_SPREAD * state.uplink_spread) * uplink_s + outage_s
-    )
-    scale_s += on_edge * (
-        OF_NEIGHBOURS * np.minimum(state.mean_neighbours_load, MOST_NEIGHBOURS) * deadline_s
-    )
+    uplink_share = OF_UPLINK + OF_SPREAD * state.uplink_spread
+    neighbours_load = np.minimum(state.mean_neighbours_load, MOST_NEIGHBOURS)
+    scale_s = OF_LATENCY * latency_s + uplink_share * uplink_s + outage_s
+    scale_s += on_edge * (OF_NEIGHBOURS * neighbours_load * deadline_s)
+    scale_s = np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S
 
     # The device admits a request only if it waits at most the share USABLE_SLACK of its spare time.
     # So that wait counts a little more.
     late_s = latency_s + (1 / USABLE_SLACK - 1) * device_wait_s + outage_s - deadline_s
 
     # The logistic function of lateness over scale, written with tanh.
-    return 0.5 + 0.5 * np.tanh(
-        0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S)
-    )
+    return 0.5 + 0.5 * np.tanh(0.5 * late_s / scale_s)

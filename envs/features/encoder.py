@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.advice import Advice
+from drlctl.envs.cost.action_mask import ActionMask
 from drlctl.envs.cost.fleet_price import (
     CROWD_QUEUE_FACTORS,
     FleetPrice,
@@ -42,14 +42,15 @@ if TYPE_CHECKING:
 Float32Array = npt.NDArray[np.float32]
 
 COST_ZOOM = 4.0
+"""The value of the feature `cost` for a candidate that costs as much as a miss."""
 USUAL_COST = 0.5
 """Extra costs and the rewards of a training are scaled as if a request cost this much."""
 LEAST_RISK = 0.01
-"""Share of the price of a miss that is added to the least predicted cost when extra costs are
-scaled.
-"""
+"""Share of a miss's price that is added to the least predicted cost when scaling extra costs."""
 MAX_OTHERS = 31
+"""The most other devices that the feature `log_others` counts."""
 
+# Each field has a name, a meaning, a unit, and its lowest and highest value.
 STATE_FIELDS = (
     Field("device_backlog", "work on the device's queue", "T", 0, BOUND),
     Field(
@@ -244,8 +245,9 @@ Raise it if the value of any feature changes: policies of another version are no
 
 
 def get_schema(cost_model: CostModel) -> str:
-    """The name of the features that an `Encoder` of this cost model computes: their version, with
-    `+job` beside a training job.
+    """Return the name of the features that an `Encoder` of this cost model computes.
+
+    It is their version, with `+job` if a training job runs beside the requests.
     """
     if cost_model.job is None:
         return SCHEMA
@@ -253,9 +255,7 @@ def get_schema(cost_model: CostModel) -> str:
 
 
 def list_state_fields(cost_model: CostModel) -> tuple[Field, ...]:
-    """The fields of the state: STATE_FIELDS, and JOB_FIELDS if a training job runs beside the
-    requests.
-    """
+    """List STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
     if cost_model.job is None:
         return STATE_FIELDS
     return (*STATE_FIELDS, *JOB_FIELDS)
@@ -269,14 +269,11 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the candidate is allowed (`Predictor.find_allowed`), and no rule of thumb
-    removes it (envs/cost/advice.py).
-    """
+    """[N, K] the action mask. envs/cost/action_mask.py lists its rules."""
     taus: Float32Array | None = None
     """[N, number of taus, len(TAU_FIELDS)] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
-    """[N, number of taus] the valid taus: all of them, or only the first round's if no tau is due.
-    """
+    """[N, number of taus] the valid taus: all, or only the first round's if no tau is due."""
 
     def as_dict(self) -> dict[str, npt.NDArray[Any]]:
         """The arrays under the names of the observation space. Masks are int8 there."""
@@ -292,6 +289,7 @@ class Features(NamedTuple):
 
 # ---------------------------------------------------------------- computation of the fields
 
+# Ranges of adjacent fields, which are computed in one operation.
 _STATE_TIMES = slice(STATE["mean_edge_backlog"] + 1)
 _PRICES = slice(STATE["latency_price"], STATE["joule_price"] + 1)
 _OTHERS_JOBS = slice(STATE["others_on_edge"], STATE["others_in_cloud"] + 1)
@@ -299,16 +297,13 @@ _MINIMA = slice(STATE["least_miss"], STATE["offloaded_load"] + 1)
 _SUMMARY = slice(STATE["least_miss"], STATE["degraded_error"] + 1)
 _SUMMARISED = np.array(
     [
-        CANDIDATE[name]
-        for name in (
-            "miss",
-            "error",
-            "device_load",
-            "extra_cost",
-            "device_load",
-            "extra_cost",
-            "device_load",
-        )
+        CANDIDATE["miss"],  # least_miss
+        CANDIDATE["error"],  # least_error
+        CANDIDATE["device_load"],  # least_device_load
+        CANDIDATE["extra_cost"],  # local_extra_cost
+        CANDIDATE["device_load"],  # local_load
+        CANDIDATE["extra_cost"],  # offloaded_extra_cost
+        CANDIDATE["device_load"],  # offloaded_load
     ]
 )
 """The candidates' feature for each field of _MINIMA.
@@ -321,7 +316,9 @@ _COMPUTING = slice(CANDIDATE["device_s"], CANDIDATE["cloud_s"] + 1)
 _PREDICTED = slice(CANDIDATE["latency"], CANDIDATE["wait"] + 1)
 _PREDICTED_ROWS = slice(ROWS.index("latency_s"), ROWS.index("wait_s") + 1)
 """The rows of a Timeline that are the fields _PREDICTED, in the same order."""
+_LOADS = slice(CANDIDATE["device_load"], CANDIDATE["uplink_load"] + 1)
 _LOADING = np.array([CANDIDATE[name] for name in ("device_s", "edge_s", "uplink_s")])
+"""The times from which the fields _LOADS are computed."""
 _TIME_FACTORS = np.array([[INPUT[f"{tier}_time"]] for tier in TIERS])
 _SHORTEST_S = 1e-6
 _BLOCK = 6144
@@ -334,70 +331,81 @@ It is so large that both cost features become BOUND.
 
 
 def _build_state_matrix(cost_model: CostModel) -> Float32Array:
-    """[S, INPUTS]: the coefficients of the input rows with a T of one second.
+    """Build the matrix [S, INPUTS] that maps the predictor's input rows to the state's fields.
 
-    The result is 0 for the fields that are not linear in them.
+    It assumes a T of one second. Its rows are 0 for the fields that are not linear in the inputs.
     """
     row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
+    log_megabyte = np.log(1e6) * row["one"]
     tail_s = cost_model.radio_power.radio_states.tail_s
-    times = (
-        "device_backlog",
-        "edge_backlog",
-        "cloud_backlog",
-        "uplink_delay",
-        "wan_delay",
-        "edge_age",
-        "cloud_age",
-        "deadline",
-    )
-    columns = {
-        **{name: row[f"{name}_s"] for name in (*times, "mean_edge_backlog")},
-        **{name: row[name] for name in ("uplink_queue", "wan_queue")},
-        **{
-            name: (row[name] - np.log(1e6) * row["one"]) / 2
-            for name in ("uplink_log_rate", "wan_log_rate")
-        },
-        **{
-            name: row[name]
-            for name in (
-                "edge_reachable",
-                "cloud_reachable",
-                "uplink_spread",
-                "neighbours_load",
-                "mean_neighbours_load",
-            )
-        },
-        **{name: row[name] / 8 for name in ("device_num_own", "edge_num_own")},
-        **{name: row[name] / 16 for name in ("edge_num_waiting", "num_in_flight")},
-        "uplink_age": row["uplink_age_s"] / 2,
-        "arrivals": row["arrival_rate_per_s"] / 4,
+    per_tail = 1 / tail_s if tail_s else 0.0
+    formulas = {
+        "device_backlog": row["device_backlog_s"],
+        "edge_backlog": row["edge_backlog_s"],
+        "cloud_backlog": row["cloud_backlog_s"],
+        "uplink_queue": row["uplink_queue"],
+        "wan_queue": row["wan_queue"],
+        "uplink_delay": row["uplink_delay_s"],
+        "wan_delay": row["wan_delay_s"],
+        "edge_age": row["edge_age_s"],
+        "cloud_age": row["cloud_age_s"],
+        "deadline": row["deadline_s"],
         "uplink_overdue": row["uplink_overdue_s"] * 8,
+        "mean_edge_backlog": row["mean_edge_backlog_s"],
+        "uplink_log_rate": (row["uplink_log_rate"] - log_megabyte) / 2,
+        "wan_log_rate": (row["wan_log_rate"] - log_megabyte) / 2,
+        "uplink_age": row["uplink_age_s"] / 2,
+        "edge_reachable": row["edge_reachable"],
+        "cloud_reachable": row["cloud_reachable"],
+        "device_num_own": row["device_num_own"] / 8,
+        "edge_num_own": row["edge_num_own"] / 8,
+        "edge_num_waiting": row["edge_num_waiting"] / 16,
+        "num_in_flight": row["num_in_flight"] / 16,
+        "arrivals": row["arrival_rate_per_s"] / 4,
         "uplink_trend": row["uplink_log_rate"] - row["mean_uplink_log_rate"],
+        "uplink_spread": row["uplink_spread"],
         "log_gap": row["log_mean_gap"] / 2,
         "arrival_trend": row["log_mean_gap"] - row["log_recent_gap"],
-        "radio_idle": row["radio_idle_s"] * (1 / tail_s if tail_s else 0.0),
+        "neighbours_load": row["neighbours_load"],
+        "mean_neighbours_load": row["mean_neighbours_load"],
+        "radio_idle": row["radio_idle_s"] * per_tail,
     }
-    return np.stack([columns.get(field.name, 0 * row["one"]) for field in STATE_FIELDS]).astype(
-        np.float32
-    )
+    zeros = np.zeros(len(INPUTS))
+    return np.array([formulas.get(field.name, zeros) for field in STATE_FIELDS], np.float32)
 
 
 class Encoder:
-    """Computes features of observations for one cost model.
+    """Turns observations into the features that a learned policy sees.
 
     Use one instance per thread, because buffers are reused.
+
+    Args:
+        cost_model: The action set. Each of its K decisions is a candidate.
+
+    Example:
+        >>> import drlctl, gymnasium
+        >>> env = gymnasium.make("drlctl/Placement-v0").unwrapped
+        >>> _ = env.reset(seed=1)
+        >>> features = drlctl.Encoder(env.cost_model).encode_one(env.observed)
+        >>> features.state.shape, features.candidates.shape, features.mask.shape
+        ((1, 48), (1, 8, 19), (1, 8))
+        >>> env.close()
     """
 
     def __init__(self, cost_model: CostModel) -> None:
         self.cost_model = cost_model
         self._predictor = Predictor(cost_model, np.float32)
-        self._advice = Advice(self._predictor)
+        self._action_mask = ActionMask(self._predictor)
         self._fleet = FleetPrice(remove_tuning(cost_model), np.float32)
         self._block = max(1, _BLOCK // cost_model.num_decisions)
-        self._state_matrix = _build_state_matrix(cost_model)
-        self._computing_s = np.array([cost_model.mean(f"{tier}_s") for tier in TIERS], np.float32)[
-            :, :, None
-        ]
+        """The number of observations that are encoded at once."""
+        self._job: JobEncoder | None = None
+        if cost_model.job is not None:
+            self._job = JobEncoder(cost_model.job, cost_model.deadline_s)
+
+        # For the candidates.
+        computing_s = [cost_model.mean(f"{tier}_s") for tier in TIERS]
+        self._computing_s = np.array(computing_s, np.float32)[:, :, None]
         load_factors = [
             cost_model.cores("device").load_factor,
             cost_model.cores("edge").load_factor,
@@ -406,20 +414,20 @@ class Encoder:
         self._load_factors = np.array(load_factors, np.float32)[:, None, None]
         """[_LOADING, 1, 1]: a machine with more cores is occupied for less of a request's time."""
         self._errors = cost_model.mean("expected_error")[:, None]
+
+        # For the state.
+        self._state_matrix = _build_state_matrix(cost_model)
+        self._mean_bytes = float(np.mean(cost_model.uplink_bytes))
+        mean_device_s = float(np.mean(cost_model.device_s))
+        self._mean_joules = cost_model.compute_power.compute_above_idle_joules(mean_device_s)
+
+        # For the state's summary of the candidates.
         self._largest_error = float(self._errors.max())
         is_local = cost_model.mean("uplink_bytes")[:, None] == 0
-        groups = np.stack([np.ones_like(is_local)] * 3 + [is_local] * 2 + [~is_local] * 2)
+        every = np.ones_like(is_local)
+        groups = np.stack([every, every, every, is_local, is_local, ~is_local, ~is_local])
         self._outside_group = np.where(groups, 0, BOUND).astype(np.float32)
         """[_MINIMA, K, 1]: BOUND for the candidates that do not count for a minimum."""
-        joules = cost_model.compute_power.compute_above_idle_joules(
-            float(np.mean(cost_model.device_s))
-        )
-        self._mean_bytes_and_joules = float(np.mean(cost_model.uplink_bytes)), joules
-        self._job = (
-            JobEncoder(cost_model.job, cost_model.deadline_s)
-            if cost_model.job is not None
-            else None
-        )
 
     @property
     def space(self) -> spaces.Dict:
@@ -430,9 +438,8 @@ class Encoder:
         def make_box(fields: tuple[Field, ...], *num_rows: int) -> spaces.Box:
             low = np.array([field.low for field in fields], np.float32)
             high = np.array([field.high for field in fields], np.float32)
-            return spaces.Box(
-                np.tile(low, (*num_rows, 1)), np.tile(high, (*num_rows, 1)), dtype=np.float32
-            )
+            repeats = (*num_rows, 1)
+            return spaces.Box(np.tile(low, repeats), np.tile(high, repeats), dtype=np.float32)
 
         model = self.cost_model
         parts: dict[str, spaces.Space[Any]] = {
@@ -446,63 +453,91 @@ class Encoder:
         return spaces.Dict(parts)
 
     def encode(self, raw: RawState) -> Features:
-        """Features of N observations."""
+        """Compute the features of a batch of observations.
+
+        Args:
+            raw: The N observations, in physical units.
+
+        Returns:
+            New arrays: `state` [N, S], `candidates` [N, K, F] and `mask` [N, K]. With a training
+            job, there are also `taus` and `tau_mask`.
+        """
         num = raw.matrix.shape[1]
         num_candidates = len(self.cost_model.decisions)
         state = np.empty((num, len(STATE_FIELDS)), np.float32)
         candidates = np.empty((num, num_candidates, len(CANDIDATE_FIELDS)), np.float32)
         mask = np.empty((num, num_candidates), np.bool_)
+
         if num <= self._block:
             self._encode(raw, state, candidates, mask)
         else:
             for start in range(0, num, self._block):
                 block = slice(start, start + self._block)
                 self._encode(raw.part(block), state[block], candidates[block], mask[block])
+
         if self._job is None:
             return Features(state, candidates, mask)
 
-        more, taus, tau_mask = self._job.encode(raw)
-        return Features(np.concatenate((state, more), axis=1), candidates, mask, taus, tau_mask)
+        job_state, taus, tau_mask = self._job.encode(raw)
+        state = np.concatenate((state, job_state), axis=1)
+        return Features(state, candidates, mask, taus, tau_mask)
 
     def encode_one(self, observation: Observation) -> Features:
-        """Features of one observation: arrays with N = 1."""
+        """Compute the features of one request.
+
+        Args:
+            observation: What the device knows when it decides the request.
+
+        Returns:
+            The same arrays as from `encode`, with N = 1.
+        """
         return self.encode(RawState.from_observation(observation))
 
     def _encode(
         self, raw: RawState, state: Float32Array, candidates: Float32Array, mask: BoolArray
     ) -> None:
-        """Fill the three arrays."""
+        """Write the features of N observations into `state`, `candidates` and `mask`.
+
+        The computation uses the transposed layout, in which N is the last axis.
+        """
         timeline = self._predictor.run(raw)
-        allowed = self._predictor.find_allowed(raw, timeline).T
-        mask[...] = self._advice.narrow(allowed, timeline).T
+        allowed, unmasked = self._action_mask.compute(raw, timeline)
+        mask[...] = unmasked.T
+
+        # The units: `deadline_s` is T, `miss_cost` is M, and `cost_unit` is that of `extra_cost`.
         deadline_s = timeline.inputs.deadline_s + timeline.inputs.waited_s + _SHORTEST_S
         longer_s = deadline_s - self.cost_model.deadline_s
-        miss_cost = (
-            self._predictor.price_of_miss
-            + self.cost_model.objective.latency_per_s * longer_s
-            + timeline.goal_prices[0]
-        )
+        longer_cost = self.cost_model.objective.latency_per_s * longer_s
+        miss_cost = self._predictor.price_of_miss + longer_cost + timeline.goal_prices[0]
         cost = np.where(allowed, timeline.cost, _MASKED_COST)
         least = np.minimum.reduce(cost)
         cost_unit = (least + LEAST_RISK * miss_cost) / USUAL_COST
 
-        fields = self._encode_candidates(raw, timeline, deadline_s)
-        fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
-        fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
-        candidates[...] = np.minimum(fields, BOUND, out=fields).T
+        candidate_fields = self._encode_candidates(raw, timeline, deadline_s)
+        candidate_fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
+        candidate_fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
+        np.minimum(candidate_fields, BOUND, out=candidate_fields)
+        candidates[...] = candidate_fields.T
 
-        of_state = self._encode_state(raw, timeline, deadline_s, miss_cost)
-        of_state[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
-        self._summarise(fields, allowed, of_state)
-        np.minimum(np.maximum(of_state, -BOUND), BOUND, out=state.T)
+        state_fields = self._encode_state(raw, timeline, deadline_s, miss_cost)
+        state_fields[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
+        self._summarise(candidate_fields, allowed, state_fields)
+        np.minimum(np.maximum(state_fields, -BOUND), BOUND, out=state.T)
 
     def _summarise(self, candidates: Float32Array, allowed: BoolArray, state: Float32Array) -> None:
-        """Fill the fields _SUMMARY of `state` [S, N], from `candidates` [F, K, N] and `allowed`
-        [K, N].
+        """Fill in the fields of the state that summarise the candidates.
+
+        Args:
+            candidates: The candidates' features, [F, K, N].
+            allowed: Whether each candidate is allowed, [K, N].
+            state: The state's features, [S, N]. Its fields _SUMMARY are overwritten.
         """
         values = candidates.take(_SUMMARISED, axis=0)
-        np.maximum.reduce(candidates[CANDIDATE["device_load"] :], out=values[-1])
-        state[STATE["degraded_load"]] = np.minimum.reduce(values[-1])
+        bottleneck_load = values[-1]
+        np.maximum.reduce(candidates[_LOADS], out=bottleneck_load)
+
+        # These two include the candidates that are not allowed.
+        state[STATE["degraded_load"]] = np.minimum.reduce(bottleneck_load)
         state[STATE["degraded_error"]] = self._largest_error
 
         np.maximum(values, self._outside_group, out=values)
@@ -512,23 +547,25 @@ class Encoder:
     def _encode_state(
         self, raw: RawState, timeline: Timeline, deadline_s: FloatArray, miss_cost: FloatArray
     ) -> Float32Array:
-        """[S, N], not clipped, and without `log_stakes` and the summary."""
+        """Compute the state's fields [S, N], unclipped, except `log_stakes` and the summary."""
         fields: npt.NDArray[Any] = self._state_matrix @ timeline.inputs.rows
         fields[_STATE_TIMES] /= deadline_s
         fields[STATE["arrivals"]] *= deadline_s
         fields[STATE["log_gap"]] -= np.log(deadline_s) / 2
+
         objective = self.cost_model.objective
-        num_bytes, joules = self._mean_bytes_and_joules
-        prices = fields[_PRICES]
+        goal_per_byte = timeline.goal_prices[1]
+        goal_per_joule = timeline.goal_prices[2]
+        prices = fields[_PRICES]  # a view: the prices of latency, an error, bytes and joules
         prices[0] = objective.latency_per_s * deadline_s
         prices[1] = objective.error
-        prices[2] = (objective.uplink_per_byte + timeline.goal_prices[1]) * num_bytes
-        prices[3] = (objective.energy_per_joule + timeline.goal_prices[2]) * joules
+        prices[2] = (objective.uplink_per_byte + goal_per_byte) * self._mean_bytes
+        prices[3] = (objective.energy_per_joule + goal_per_joule) * self._mean_joules
         np.sqrt(np.minimum(prices / miss_cost, 1.0), out=prices)
+
         if raw.contention is not None:
-            fields[STATE["log_others"]] = (
-                np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
-            )
+            num_others = np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)
+            fields[STATE["log_others"]] = np.log1p(num_others) / 2
             fields[STATE["crowd"]] = estimate_crowd(raw, self.cost_model.deadline_s)
             fields[_OTHERS_JOBS] = np.log1p(np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)) / 2
         return fields
@@ -536,15 +573,14 @@ class Encoder:
     def _encode_candidates(
         self, raw: RawState, timeline: Timeline, deadline_s: FloatArray
     ) -> Float32Array:
-        """[F, K, N], not clipped, and without the two costs."""
+        """Compute the candidates' fields [F, K, N], not yet limited to BOUND, except both costs."""
         fields = np.zeros((len(CANDIDATE_FIELDS), *timeline.cost.shape), np.float32)
         fields[CANDIDATE["miss"]] = timeline.miss
         fields[CANDIDATE["error"]] = self._errors
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
-        fields[CANDIDATE["device_load"] :] = fields[_LOADING] * (
-            self._load_factors / timeline.inputs.mean_gap_s
-        )
+        fields[_LOADS] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
+
         if raw.contention is not None:
             crowd = estimate_crowd(raw, self.cost_model.deadline_s)
             margin = compute_margin(raw.contention, crowd, self._fleet.factors)

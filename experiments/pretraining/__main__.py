@@ -4,7 +4,7 @@ drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
 The network first imitates the queue price. Then PPO improves it in ever new random scenarios. The
 shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million
 decisions. The scenarios and the ways to explore were improved between them, and only the last run
-had their present form. None had the rules of envs/cost/advice.py in its mask. The last weights are
+had their present form. None had the rules of thumb in its action mask. The last weights are
 written into the package. Other random scenarios only show the progress, since one rare miss can
 dominate their mean.
 """

@@ -1,0 +1,161 @@
+"""The action mask, which says among which decisions an agent may choose.
+
+`ActionMask.compute` puts the mask together from seven rules. Each of them removes decisions.
+
+The first four are constraints. A decision that passes them is *allowed*, and
+`Predictor.find_allowed` (predictor.py) applies them in this order:
+
+1. The decision needs a server that is unreachable.
+   See `Predictor._find_reachable`.
+2. It reveals more of the input than the request's privacy limit permits.
+   See `Predictor._find_private_enough`.
+3. It is lossier than the request accepts.
+   See `Predictor._find_exact_enough`.
+4. It degrades the prediction, although a more accurate decision suffices.
+   See `DegradationMask.drop_needlessly_degraded` (degradation.py).
+
+The other three are rules of thumb, which choose among the allowed decisions:
+
+5. It computes or encodes on the device, although sending the plain input is faster and costs no
+   more in other respects.
+   See `ActionMask._find_slower_than_plain`.
+6. It encodes the input, although that costs more and the link is not the bottleneck.
+   See `ActionMask._find_needless_encodings`.
+7. It lets the queue grow, although a less accurate decision keeps up.
+   See `DegradationMask.drop_overloading` (degradation.py).
+
+Rules 2 to 4 are the owner's rules, which episodes enforce even if a policy ignores the mask
+(owner_rules.py). Rules 4 and 7 apply only with graceful degradation. Rules 5 and 6 together are the
+rule against *detours*, without which the pretrained policy takes too many on a weak device.
+docs/evaluate/results.md has the effect of the rules of thumb.
+
+All arrays are [D, N], for D decisions and N requests. The constants were set by hand, on 32
+simulated scenarios.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
+from drlctl.envs.cost.throughput import Occupancy
+from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.runtime.messages import Decision
+
+ROUNDING = 1e-5
+"""Relative error of a cost in float32."""
+LINK_WEIGHT = 2.0
+"""Extra weight of the sending time when a decision is compared with plain offloading.
+
+It accounts for the other requests that wait for the link.
+"""
+
+
+class ActionMask:
+    """Computes the action mask for a predictor's decisions."""
+
+    def __init__(self, predictor: Predictor) -> None:
+        self._predictor = predictor
+        model = predictor.cost_model
+        self._occupancy = Occupancy(model)
+        self._plain = np.array(_list_plain_alternatives(model.decisions, model.exit_ends))
+        """[D] the index of each decision's plain alternative."""
+        self._encoded = np.flatnonzero(
+            [each.cuts[0] == 0 and each.codec != "identity" for each in model.decisions]
+        )
+        """The indices of the decisions that encode the input and send it."""
+
+        objective = model.objective
+        accuracy = 1 - model.mean("expected_error")
+        self._miss_prices = (objective.miss + objective.error * accuracy)[:, None]
+        """[D, 1] what a miss costs: its own weight, and that of the correct prediction it loses."""
+
+    def compute(self, raw: RawState, timeline: Timeline) -> tuple[BoolArray, BoolArray]:
+        """Apply all rules to N requests.
+
+        Args:
+            raw: The observations of the requests.
+            timeline: The result of the predictor's last call, `run(raw)`.
+
+        Returns:
+            The allowed decisions, and the action mask. The mask keeps at least one of a request's
+            allowed decisions.
+        """
+        # Rules 1 to 4.
+        allowed = self._predictor.find_allowed(raw, timeline).T
+
+        # Rules 5 and 6.
+        is_detour = self.find_detours(allowed, timeline, self.compute_other_cost(timeline))
+
+        # Rule 7.
+        mask = self._predictor.drop_overloading(allowed & ~is_detour, timeline)
+        return allowed, mask
+
+    def compute_other_cost(self, timeline: Timeline) -> FloatArray:
+        """Compute the predicted cost without the terms for latency and misses."""
+        per_second = self._predictor.cost_model.objective.latency_per_s
+        per_miss = self._miss_prices + timeline.goal_prices[0]
+        return timeline.cost - per_second * timeline.charged - per_miss * timeline.miss
+
+    def find_detours(
+        self, allowed: BoolArray, timeline: Timeline, other_cost: FloatArray
+    ) -> BoolArray:
+        """Find the detours (rules 5 and 6) whose plain alternative is allowed.
+
+        `other_cost` is the result of `compute_other_cost`.
+        """
+        is_detour = self._find_slower_than_plain(timeline, other_cost)
+        if self._encoded.size:
+            is_detour[self._encoded] |= self._find_needless_encodings(timeline)
+        return is_detour & allowed.take(self._plain, axis=0)
+
+    def _find_slower_than_plain(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
+        """Rule 5: find the decisions that are slower than their plain alternative, and no cheaper.
+
+        The time leaves out waiting, and the cost leaves out latency and misses.
+        """
+        sending_s = timeline.uplink_s + timeline.wan_s
+        time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * sending_s
+        is_slower = time_s > time_s.take(self._plain, axis=0)
+
+        tolerance = ROUNDING * timeline.cost
+        is_no_cheaper = other_cost + tolerance >= other_cost.take(self._plain, axis=0)
+        return is_slower & is_no_cheaper
+
+    def _find_needless_encodings(self, timeline: Timeline) -> BoolArray:
+        """Rule 6: find the encodings that cost more than a plain input that the link keeps up with.
+
+        The result has a row for each decision in `_encoded`.
+        """
+        plain = self._plain[self._encoded]
+        link_s = timeline.compute_slower_link_s()
+        link_keeps_up = link_s < self._occupancy.find_bottleneck_s(timeline.inputs, link_s)
+        costs_more = timeline.cost[self._encoded] > timeline.cost[plain]
+        return link_keeps_up[plain] & costs_more
+
+
+@lru_cache(maxsize=32)
+def _list_plain_alternatives(
+    decisions: tuple[Decision, ...], exit_ends: tuple[int, ...]
+) -> tuple[int, ...]:
+    """For each decision, find the one that sends the plain input to the same last server.
+
+    Returns their indices, [D]. A decision that has no such alternative gets its own index.
+    """
+    indices = {decision: index for index, decision in enumerate(decisions)}
+    alternatives = []
+    for decision in decisions:
+        p, q = decision.cuts
+        end = exit_ends[decision.exit]
+        plain_cuts = (0, end) if q == end else (0, 0)
+        plain = replace(decision, cuts=plain_cuts, codec="identity")
+
+        works_before_sending = p < end and (p > 0 or decision.codec != "identity")
+        if works_before_sending and plain in indices:
+            alternatives.append(indices[plain])
+        else:
+            alternatives.append(indices[decision])
+    return tuple(alternatives)
