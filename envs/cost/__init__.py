@@ -1,1 +1,1 @@
-"""The cost model, which predicts latency, energy and price of every decision in an observed state."""
+"""The cost model, which predicts the latency, energy and cost of every decision in a state."""

@@ -1,5 +1,4 @@
-"""The action set: at most 64 of the valid decisions, chosen for low regret over many sampled
-states.
+"""The action set: at most 64 of the valid decisions, chosen for low regret in sampled states.
 
 The action set is the action space of a learned policy. A decision's regret in a state is its cost /
 the least cost there - 1.
@@ -55,15 +54,15 @@ _MAX_PAIRS = 20_000_000
 With very many decisions it uses fewer states.
 """
 _NUM_DRAWN_FIRST = 7
-"""The factors of the first 7 terms are drawn before the prices, and those of later terms after
-them.
+"""The number of terms whose factors are drawn before the prices per second.
 
-So a new term changes no other
-random number, and no action set of a scenario in which it has no weight.
+Those of later terms are drawn after them. So a new term changes no other random number, and no
+action set of a scenario in which it has no weight.
 """
 _SYSTEMS = tuple(itertools.product((0.02, 0.1, 0.5), (2.0, 6.0, 20.0), (1.0, 4.0)))
-"""The systems for which actions are chosen: the device's time in seconds, the edge's speed-up, and
-the deadline relative to that time.
+"""The systems for which actions are chosen.
+
+Each has the device's time in seconds, the edge's speed-up, and the deadline relative to that time.
 """
 _CLOUD_SPEEDUP = 3.0
 """Relative to the edge."""
@@ -85,17 +84,20 @@ def hash_decisions(decisions: Sequence[Decision]) -> str:
 def build_action_set(
     cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000
 ) -> CostModel:
-    """The cost model of at most `limit` of the decisions, in their order.
+    """Choose at most `limit` of the decisions, and return their cost model.
 
-    Load, links, speeds and deadline have no influence.
+    The decisions keep their order, and always include those from `list_always_included`. The
+    scenario's load, links, speeds and deadline have no influence.
 
-    The action set always contains the decisions from `list_always_included`. Raises InvalidInput if
-    `limit` is smaller than their number.
+    Raises:
+        InvalidInput: `limit` is smaller than the number of decisions that are always included, or
+            `samples` is below 1.
     """
     always = list_always_included(cost_model_all)
-    if limit < max(1, len(always)) or samples < 1:
+    min_limit = max(1, len(always))
+    if limit < min_limit or samples < 1:
         raise InvalidInput(
-            f"an action set for this model needs limit >= {max(1, len(always))} and samples >= 1,"
+            f"an action set for this model needs limit >= {min_limit} and samples >= 1,"
             f" got {limit} and {samples}"
         )
     return cost_model_all.restrict(_choose_decisions(cost_model_all, limit, samples))
@@ -103,13 +105,15 @@ def build_action_set(
 
 @functools.lru_cache(maxsize=16)
 def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
-    """The action set's decisions.
+    """Choose the action set's decisions.
 
-    Choosing takes up to seconds, and each simulator and policy of a run asks again.
+    The result is cached, because choosing takes up to seconds, and each simulator and policy of a
+    run asks again.
     """
-    num = max(1, min(samples, _MAX_PAIRS // cost_model.num_decisions) // len(_SYSTEMS))
+    num_states = min(samples, _MAX_PAIRS // cost_model.num_decisions)
+    per_system = max(1, num_states // len(_SYSTEMS))
     regrets = [
-        _sample_regrets(_move_to_system(cost_model, *system), num, seed)
+        _sample_regrets(_move_to_system(cost_model, *system), per_system, seed)
         for seed, system in enumerate(_SYSTEMS)
     ]
     indices = _cover(np.hstack(regrets), list_always_included(cost_model), limit)
@@ -123,36 +127,35 @@ def _move_to_system(
 
     Latency, unless it is free, costs 1 for each deadline.
     """
-    longest_s = zip(
-        TIERS,
-        (device_s, device_s / edge_speedup, device_s / edge_speedup / _CLOUD_SPEEDUP),
-        strict=True,
-    )
-    moved = cost_model.slowed(
-        {tier: time_s / (max(getattr(cost_model, f"{tier}_s")) or 1) for tier, time_s in longest_s}
-    )
+    edge_s = device_s / edge_speedup
+    cloud_s = edge_s / _CLOUD_SPEEDUP
+    factors = {}
+    for tier, wanted_s in zip(TIERS, (device_s, edge_s, cloud_s), strict=True):
+        longest_s = max(getattr(cost_model, f"{tier}_s"))
+        factors[tier] = wanted_s / longest_s if longest_s else wanted_s
+
     deadline_s = deadline_factor * device_s
-    objective = replace(
-        cost_model.objective, latency_per_s=bool(cost_model.objective.latency_per_s) / deadline_s
-    )
-    return replace(moved, deadline_s=deadline_s, objective=objective)
+    latency_per_s = 1 / deadline_s if cost_model.objective.latency_per_s else 0.0
+    objective = replace(cost_model.objective, latency_per_s=latency_per_s)
+    return replace(cost_model.slowed(factors), deadline_s=deadline_s, objective=objective)
 
 
 def build_general_action_set(cost_model_all: CostModel, samples: int = 100) -> CostModel:
-    """Build an action set for unknown machine speeds and image sizes, from `samples` states for
-    each of many combinations of them.
+    """Build an action set for unknown machine speeds and image sizes.
+
+    It samples `samples` states for each of many combinations of speeds and sizes.
     """
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
-    relative = [
-        _sample_regrets(
-            cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger
-        )
-        for seed, (larger, *slowdowns) in enumerate(itertools.product(_LARGER_FILES, *_SLOWDOWNS))
-    ]
-    indices = _cover(
-        np.concatenate(relative, axis=1), list_always_included(cost_model_all), MAX_DECISIONS
-    )
+
+    regrets = []
+    combinations = itertools.product(_LARGER_FILES, *_SLOWDOWNS)
+    for seed, (larger_files, *slowdowns) in enumerate(combinations):
+        slowed = cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True)))
+        regrets.append(_sample_regrets(slowed, samples, seed, larger_files))
+
+    always = list_always_included(cost_model_all)
+    indices = _cover(np.concatenate(regrets, axis=1), always, MAX_DECISIONS)
     return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 
@@ -162,11 +165,11 @@ def build_action_set_costs(
     split: str = "validation",
     decisions: Sequence[Decision] | None = None,
 ) -> CostModel:
-    """The cost model of `decisions` (default: the scenario's action set), with accuracies on
-    `split`.
+    """Build the cost model of `decisions`, by default of the scenario's action set.
 
-    The action set is always chosen with accuracies on the validation split, so that an action is
-    the same decision on every split. Errors as for `build_cost_model`.
+    Its accuracies are those on `split`. But the action set is always chosen with accuracies on the
+    validation split, so that an action is the same decision on every split. Raises like
+    `build_cost_model`.
     """
     if decisions is None:
         decisions = build_action_set(build_cost_model(profile, scenario)).decisions
@@ -174,20 +177,23 @@ def build_action_set_costs(
 
 
 def list_always_included(cost_model: CostModel) -> list[int]:
-    """Rising indices of the decisions that every action set contains, without codec and early exit.
+    """List the indices of the decisions that every action set contains, in rising order.
 
     These are the full reference model on each tier, and each of its early exits on the device.
-    Graceful degradation adds each of its variants on each tier.
+    Graceful degradation adds each of its variants on each tier. None of them has a codec or
+    `early_exit`, and none is a cascade.
     """
     variants = {decision.variant for decision in cost_model.decisions}
     if REFERENCE_VARIANT in variants:
         reference = REFERENCE_VARIANT
     else:
         reference = cost_model.decisions[0].variant
+
+    # A placement is a pair of an exit and partition points.
     ends = cost_model.exit_ends
     last = len(ends) - 1
-    whole = {(last, cuts) for cuts in ((ends[-1], ends[-1]), (0, ends[-1]), (0, 0))}
-    wanted = whole | {(exit, (end, end)) for exit, end in enumerate(ends)}
+    full_on_one_tier = {(last, cuts) for cuts in ((ends[-1], ends[-1]), (0, ends[-1]), (0, 0))}
+    exits_on_device = {(exit, (end, end)) for exit, end in enumerate(ends)}
     degraded = {
         index for index, level in enumerate(cost_model.loss_levels) if level == LossLevel.DEGRADED
     }
@@ -195,10 +201,10 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     def is_included(index: int, decision: Decision) -> bool:
         if decision.codec != "identity" or decision.early_exit or decision.first is not None:
             return False
-        place = decision.exit, decision.cuts
-        return (decision.variant == reference and place in wanted) or (
-            index in degraded and place in whole
-        )
+        placement = decision.exit, decision.cuts
+        if placement in full_on_one_tier:
+            return decision.variant == reference or index in degraded
+        return decision.variant == reference and placement in exits_on_device
 
     return [
         index for index, decision in enumerate(cost_model.decisions) if is_included(index, decision)
@@ -211,11 +217,13 @@ def list_always_included(cost_model: CostModel) -> list[int]:
 def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> RawState:
     """Draw N states. T is the workload's deadline.
 
-    uplink 2e4..5e7 B/s, wan 1e5..1e8 B/s, delays 1..60 ms, deadlines T/2..2T    log-uniform
-    backlogs of nodes 0..2T, outstanding seconds of links 0..2T                  0 with probability 1/2, else 2T * uniform^2
-    ages of reports 0..0.5 s                                                     uniform
-    edge and cloud unreachable                                                   with probability 1/30 each
-    sizes of image files, if inputs are files                                  log-uniform, a quarter to four times the mean
+    - Log-uniform: the uplink's rate in 2e4..5e7 B/s, the wan's in 1e5..1e8 B/s, delays in 1..60 ms,
+      and deadlines in T/2..2T.
+    - Backlogs of nodes and outstanding seconds of links: 0 with probability 1/2, and otherwise
+      2T * uniform^2.
+    - Ages of reports: uniform in 0..0.5 s.
+    - Edge and cloud: each is unreachable with probability 1/30.
+    - Sizes of image files, if inputs are files: log-uniform, a quarter to four times the mean.
     """
     usual_s = cost_model.deadline_s
     raw = RawState.empty(num)
@@ -233,11 +241,8 @@ def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     )
     raw.wan_outstanding_bytes = _draw_backlog(rng, 2 * usual_s, num) * raw.wan_rate_bytes_per_s
     raw.edge_reachable, raw.cloud_reachable = rng.random((2, num)) > 1 / 30
-    raw.file_bytes = (
-        _draw_log_uniform(rng, 0.25, 4.0, num) * cost_model.files.mean_bytes
-        if cost_model.files is not None
-        else None
-    )
+    if cost_model.files is not None:
+        raw.file_bytes = _draw_log_uniform(rng, 0.25, 4.0, num) * cost_model.files.mean_bytes
     return raw
 
 
@@ -257,17 +262,28 @@ class SampledPrices(NamedTuple):
 def sample_prices(cost_model: CostModel, num: int, rng: np.random.Generator) -> SampledPrices:
     """Draw N objectives."""
     first = _draw_log_uniform(rng, 0.25, 4.0, (_NUM_DRAWN_FIRST, num))
-    per_s = _draw_log_uniform(rng, 0.3, 30.0, (3, num)) * (rng.random((3, num)) < 0.5)
-    factors = np.concatenate(
-        [first, _draw_log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))]
-    )
+    multiples = _draw_log_uniform(rng, 0.3, 30.0, (3, num))
+    is_priced = rng.random((3, num)) < 0.5
+    later = _draw_log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))
+    factors = dict(zip(TERMS, np.concatenate([first, later]), strict=True))
+
     objective = cost_model.objective
-    of_delay = price_delay(
-        objective, objective.miss + objective.error, np.array([cost_model.deadline_s])
-    )
+    per_miss = objective.miss + objective.error
+    delay_price = price_delay(objective, per_miss, np.array([cost_model.deadline_s]))
 
     # `first[0]` is the factor of the latency, which also scales the price of a delay.
-    return SampledPrices(dict(zip(TERMS, factors, strict=True)), of_delay * first[0] * per_s)
+    return SampledPrices(factors, delay_price * first[0] * (multiples * is_priced))
+
+
+def _draw_goal_prices(rng: np.random.Generator, num: int) -> FloatArray:
+    """Draw the prices that goals add to a miss, a byte and a joule, [3, N].
+
+    Each is 0 in 70 % of the states.
+    """
+    highest = np.array([[MISS_RANGE], [BYTE_PRICE * BYTE_RANGE], [MISS_RANGE / _FEW_JOULES]])
+    prices = highest / _draw_log_uniform(rng, 1.0, BYTE_RANGE, (3, num))
+    is_priced = rng.random((3, num)) < 0.3
+    return prices * is_priced
 
 
 def _draw_log_uniform(
@@ -277,7 +293,9 @@ def _draw_log_uniform(
 
 
 def _draw_backlog(rng: np.random.Generator, longest_s: float, num: int) -> FloatArray:
-    return longest_s * rng.random(num) ** 2 * (rng.random(num) < 0.5)
+    backlog_s = longest_s * rng.random(num) ** 2
+    is_busy = rng.random(num) < 0.5
+    return backlog_s * is_busy
 
 
 # ---------------------------------------------------------------- costs in these states
@@ -288,42 +306,37 @@ def sample_costs(
 ) -> Iterator[FloatArray]:
     """Yield the costs of every decision in sampled states, in blocks float32 [D, n].
 
-    Unreachable decisions cost 1e9.
+    Decisions that are not allowed cost 1e9. `larger_files` multiplies the sizes of image files.
     """
     rng = np.random.default_rng(seed)
     raw = sample_states(cost_model, samples, rng)
-    raw.file_bytes = larger_files * raw.file_bytes if raw.file_bytes is not None else None
+    if raw.file_bytes is not None:
+        raw.file_bytes = larger_files * raw.file_bytes
+
     prices = sample_prices(cost_model, samples, rng)
     factors = {name: factor.astype(np.float32) for name, factor in prices.factors.items()}
     per_s = prices.per_s.astype(np.float32)
-    predictor = Predictor(cost_model, np.float32)
     if cost_model.has_prices:
-        # The rows are the prices that goals add to a miss, a byte and a joule. Each is 0 in 70 % of
-        # the states.
-        highest = np.array([[MISS_RANGE], [BYTE_PRICE * BYTE_RANGE], [MISS_RANGE / _FEW_JOULES]])
-        raw.prices = (
-            highest
-            / _draw_log_uniform(rng, 1.0, BYTE_RANGE, (3, samples))
-            * (rng.random((3, samples)) < 0.3)
-        )
+        raw.prices = _draw_goal_prices(rng, samples)
 
     # The times and shares are [V, 1], for V exit paths. Those of one decision are adjacent, and
     # `firsts` [D] has the first of each.
-    device_s, edge_s = (
-        np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s")
-    )
+    device_s = np.array(cost_model.device_s, np.float32)[:, None]
+    edge_s = np.array(cost_model.edge_s, np.float32)[:, None]
     shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
     firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]
+
+    predictor = Predictor(cost_model, np.float32)
     step = max(8, _BLOCK // cost_model.num_exit_paths)
     for start in range(0, samples, step):
         part = slice(start, start + step)
         block = raw.part(part)
         timeline = predictor.run_exit_paths(block)
+
         on_device, on_uplink, on_edge = per_s[:, part]
         cost = device_s * on_device + timeline.sending * on_uplink + edge_s * on_edge
-        for name, term in price_terms(
-            cost_model.objective, predictor.compute_quantities(timeline)
-        ).items():
+        terms = price_terms(cost_model.objective, predictor.compute_quantities(timeline))
+        for name, term in terms.items():
             cost += factors[name][part] * term
 
         if cost_model.has_prices:
@@ -337,52 +350,58 @@ def sample_costs(
 def _sample_regrets(
     cost_model: CostModel, samples: int, seed: int, larger_files: float = 1.0
 ) -> FloatArray:
-    """float32 [D, n]: relative regret of each decision, cost / best cost - 1, in at most `samples`
-    states.
+    """Compute each decision's regret in at most `samples` sampled states, float32 [D, n].
+
+    The regret is relative: cost / best cost - 1.
     """
     num = min(samples, max(1, _MAX_PAIRS // cost_model.num_decisions))
-    relative = np.empty((cost_model.num_decisions, num), np.float32)
+    regrets = np.empty((cost_model.num_decisions, num), np.float32)
     start = 0
     for costs in sample_costs(cost_model, num, seed, larger_files):
         best = np.maximum(costs.min(axis=0), TINY_COST)
-        relative[:, start : start + costs.shape[1]] = costs / best - 1
+        regrets[:, start : start + costs.shape[1]] = costs / best - 1
         start += costs.shape[1]
-    return relative
+    return regrets
 
 
 # ---------------------------------------------------------------- greedy choice
 
 
-def _cover(relative: FloatArray, always: Sequence[int], limit: int) -> list[int]:
-    """Rising indices of `always` and of the decisions that the greedy algorithm adds.
+def _cover(regrets: FloatArray, always: Sequence[int], limit: int) -> list[int]:
+    """Add decisions to `always` greedily, and return the indices of all in rising order.
 
-    `relative`: the regrets, [D, states].
+    `regrets` has the relative regrets, [D, states].
     """
-    chosen = list(always) or [int(relative.mean(axis=1).argmin())]
-    best = relative[chosen].min(axis=0)
-    bounds = [(-np.inf, index) for index in range(len(relative)) if index not in chosen]
+    chosen = list(always)
+    if not chosen:
+        chosen.append(int(regrets.mean(axis=1).argmin()))
+
+    best = regrets[chosen].min(axis=0)
+    bounds = [(-np.inf, index) for index in range(len(regrets)) if index not in chosen]
     while bounds and len(chosen) < limit:
-        index, gain = _pop_best_gain(relative, best, bounds)
-        if gain < LEAST_GAIN * relative.shape[1]:
+        index, gain = _pop_best_gain(regrets, best, bounds)
+        if gain < LEAST_GAIN * regrets.shape[1]:
             break
         chosen.append(index)
-        np.minimum(best, relative[index], out=best)
+        np.minimum(best, regrets[index], out=best)
     return sorted(chosen)
 
 
 def _pop_best_gain(
-    relative: FloatArray, best: FloatArray, bounds: list[tuple[float, int]]
+    regrets: FloatArray, best: FloatArray, bounds: list[tuple[float, int]]
 ) -> tuple[int, float]:
     """Pop the decision with the largest gain.
 
-    `bounds` is a heap of (-last computed gain, index), and gains never grow.
+    `best` has each state's least regret among the chosen decisions. `bounds` is a heap of (-last
+    computed gain, index), and gains never grow.
 
     Gains are rounded to four digits, and the smallest index wins among equals. So other machines
     choose the same decisions.
     """
     while True:
         _, index = heapq.heappop(bounds)
-        gain = float(f"{np.maximum(best - relative[index], 0).sum(dtype=np.float64):.4g}")
+        exact_gain = np.maximum(best - regrets[index], 0).sum(dtype=np.float64)
+        gain = float(f"{exact_gain:.4g}")
         if not bounds or (-gain, index) <= bounds[0]:
             return index, gain
         heapq.heappush(bounds, (-gain, index))

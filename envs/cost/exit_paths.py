@@ -15,8 +15,8 @@ decision without early exit.
 A cascade has two exit paths: its first step alone, and that step followed by the escalation.
 
 Two simplifications: the exit of each example is the one measured without a codec, although a lossy
-codec changes the confidence. If a lossy codec is used on both links, a prediction counts as right
-if it is right with the codec on each link alone.
+codec changes the confidence. If a lossy codec is used on both links, a prediction counts as correct
+if it is correct with the codec on each link alone.
 """
 
 from __future__ import annotations
@@ -58,36 +58,28 @@ class ExitPath(NamedTuple):
 FACTS = ExitPath._fields[2:]
 """Fields from which costs are computed."""
 
+_Bounds = tuple[int, int, int, int]
+"""(0, p, q, end): tier i runs the stages from `bounds[i]` up to `bounds[i + 1]`."""
+
 
 def list_exit_paths(
     profile: Profile, decision: Decision, split: str, agreement: float = DEFAULT_AGREEMENT
 ) -> list[ExitPath]:
-    """The exit paths of a decision, by rising exit.
+    """List the exit paths of a decision, by rising exit.
 
-    Their shares sum to 1, and some may be 0. `agreement`: the target of a cascade.
+    Their shares sum to 1, and some may be 0. `agreement` is the target of a cascade.
     """
     if decision.first is not None:
-        return _list_cascade_paths(
-            profile, decision, split, find_escalations(profile, decision.first, split, agreement)
-        )
+        escalates = find_escalations(profile, decision.first, split, agreement)
+        return _list_cascade_paths(profile, decision, split, escalates)
     if not decision.early_exit:
-        return [_build_exit_path(profile, decision, decision.exit, split, 1.0, None)]
+        return [_build_exit_path(profile, decision, decision.exit, split)]
 
     taken = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
-    exit_paths = []
-    for exit in range(decision.exit + 1):
-        leaves = taken == exit
-        exit_paths.append(
-            _build_exit_path(
-                profile,
-                decision,
-                exit,
-                split,
-                float(leaves.mean()),
-                leaves if leaves.any() else None,
-            )
-        )
-    return exit_paths
+    return [
+        _build_exit_path(profile, decision, exit, split, leaves=taken == exit)
+        for exit in range(decision.exit + 1)
+    ]
 
 
 def split_cascade(decision: Decision, exit_ends: Sequence[int]) -> tuple[Decision, ...]:
@@ -95,20 +87,18 @@ def split_cascade(decision: Decision, exit_ends: Sequence[int]) -> tuple[Decisio
     assert decision.first is not None
     variant, exit = decision.first
     end = exit_ends[exit]
-    return Decision(model=decision.model, variant=variant, cuts=(end, end), exit=exit), replace(
-        decision, first=None
-    )
+    first_step = Decision(model=decision.model, variant=variant, cuts=(end, end), exit=exit)
+    return first_step, replace(decision, first=None)
 
 
 def find_escalations(
     profile: Profile, first: tuple[str, int], split: str, agreement: float
 ) -> np.ndarray:
-    """bool [examples]: those of the split for which this first step of a cascade is too risky."""
+    """Find the split's examples for which a cascade's first step is too risky, bool [examples]."""
     variant, exit = first
     checks = profile.variants[variant].checks
-    escalates: np.ndarray = np.abs(checks[split][exit]) < _find_min_margin(
-        checks["validation"][exit], agreement
-    )
+    min_margin = _find_min_margin(checks["validation"][exit], agreement)
+    escalates: np.ndarray = np.abs(checks[split][exit]) < min_margin
     return escalates
 
 
@@ -120,43 +110,38 @@ def _find_min_margin(checks: tuple[float, ...], agreement: float) -> float:
 def _list_cascade_paths(
     profile: Profile, decision: Decision, split: str, escalates: np.ndarray
 ) -> list[ExitPath]:
-    first, second = (
-        _build_exit_path(
-            profile, step, step.exit, split, float(ends.mean()), ends if ends.any() else None
-        )
-        for step, ends in zip(
-            split_cascade(decision, profile.exit_ends), (~escalates, escalates), strict=True
-        )
-    )
+    """List a cascade's exit paths: its first step alone, and that step with the escalation."""
+    first_step, escalation = split_cascade(decision, profile.exit_ends)
+    first = _build_exit_path(profile, first_step, first_step.exit, split, leaves=~escalates)
+    second = _build_exit_path(profile, escalation, escalation.exit, split, leaves=escalates)
+
+    # The device's memory counts only once.
     device_bytes = 0.0 if second.device_s else first.memory_bytes
-    return [
-        first,
-        second._replace(
-            device_s=first.device_s + second.device_s,
-            memory_bytes=second.memory_bytes + device_bytes,
-        ),
-    ]
+    both = second._replace(
+        device_s=first.device_s + second.device_s,
+        memory_bytes=second.memory_bytes + device_bytes,
+    )
+    return [first, both]
 
 
 def find_correct_predictions(
     profile: Profile, decision: Decision, exit: int, split: str
 ) -> np.ndarray:
-    """bool [examples]: whether the prediction is right for each example of the split if the request
-    leaves at `exit`.
-    """
+    """Find the split's examples whose prediction at `exit` is correct, bool [examples]."""
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
-    right = read_bits(variant.correct[split][exit])
+    is_correct = read_bits(variant.correct[split][exit])
     codec = variant.codecs.get(decision.codec)
     if codec is not None and split in codec.correct:
         for cut in sorted({cut for cut in decision.cuts if cut < end}):
-            right = right & read_bits(codec.correct[split][cut][exit])
-    return right
+            is_correct = is_correct & read_bits(codec.correct[split][cut][exit])
+    return is_correct
 
 
 def find_decoding_tier(decision: Decision) -> int:
-    """The index of the tier that decodes an image file: the first that computes, or with an image
-    codec the device.
+    """Return the index of the tier that decodes an image file.
+
+    That is the first tier that computes, or the device if the decision has an image codec.
     """
     if is_for_images(decision.codec):
         return 0
@@ -164,73 +149,83 @@ def find_decoding_tier(decision: Decision) -> int:
 
 
 def _build_exit_path(
-    profile: Profile,
-    decision: Decision,
-    exit: int,
-    split: str,
-    share: float,
-    leaves: np.ndarray | None,
+    profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None = None
 ) -> ExitPath:
-    """`leaves`: bool [examples], those that leave at `exit`; None for all."""
-    variant = profile.variants[decision.variant]
+    """Build the path of the decision's requests that leave at `exit`.
+
+    `leaves` marks the split's examples that do so, bool [examples]. None stands for all.
+    """
     end = profile.exit_ends[exit]
     p, q = (min(cut, end) for cut in decision.cuts)
-    bounds = (0, p, q, end)  # tier i runs the stages [bounds[i], bounds[i + 1])
+    bounds = (0, p, q, end)
+    seconds = _estimate_tier_s(profile, decision, exit, bounds, split)
+
+    memory_bytes = 0
+    for index, tier in enumerate(TIERS):
+        has_stages = bounds[index] < bounds[index + 1]
+        if has_stages or seconds[index] > 0:  # encoding alone counts too
+            memory_bytes += profile.memory_bytes.get(tier, 0)
+
+    return ExitPath(
+        exit=exit,
+        share=1.0 if leaves is None else float(leaves.mean()),
+        device_s=seconds[0],
+        edge_s=seconds[1],
+        cloud_s=seconds[2],
+        uplink_bytes=_estimate_bytes(profile, decision, p, split) if p < end else 0.0,
+        wan_bytes=_estimate_bytes(profile, decision, q, split) if q < end else 0.0,
+        expected_error=_compute_error(profile, decision, exit, split, leaves),
+        leakage=profile.variants[decision.variant].leakage[p] if p < end else 0.0,
+        memory_bytes=float(memory_bytes),
+    )
+
+
+def _estimate_tier_s(
+    profile: Profile, decision: Decision, exit: int, bounds: _Bounds, split: str
+) -> list[float]:
+    """Estimate the seconds of stages, heads and codecs on each tier."""
+    variant = profile.variants[decision.variant]
     seconds = [variant.compute_s(tier, bounds[i], bounds[i + 1]) for i, tier in enumerate(TIERS)]
-    for head in range(exit + 1) if decision.early_exit else [exit]:
+
+    heads = range(exit + 1) if decision.early_exit else [exit]
+    for head in heads:
         tier = _find_head_tier(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
 
     # A backend computes only whole models, so a part of the model has a further time factor. Codecs
     # do not have it.
-    for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, p, q, end, split)):
+    for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, bounds, split)):
+        num_stages = bounds[tier + 1] - bounds[tier]
         seconds[tier] *= profile.find_parts_factor(
-            TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit
+            TIERS[tier], decision.variant, num_stages, decision.early_exit
         )
         seconds[tier] += codec_s
-
-    # Encoding alone counts too.
-    used = [bounds[i] < bounds[i + 1] or seconds[i] > 0 for i in range(len(TIERS))]
-    return ExitPath(
-        exit,
-        share,
-        seconds[0],
-        seconds[1],
-        seconds[2],
-        _estimate_bytes(profile, decision, p, split) if p < end else 0.0,
-        _estimate_bytes(profile, decision, q, split) if q < end else 0.0,
-        _compute_error(profile, decision, exit, split, leaves),
-        variant.leakage[p] if p < end else 0.0,
-        float(
-            sum(
-                profile.memory_bytes.get(tier, 0)
-                for tier, uses in zip(TIERS, used, strict=True)
-                if uses
-            )
-        ),
-    )
+    return seconds
 
 
-def _find_head_tier(bounds: tuple[int, int, int, int], end: int) -> int:
+def _find_head_tier(bounds: _Bounds, end: int) -> int:
     """Index of the tier that runs stage `end - 1` and the head after it."""
     return next(index for index in range(len(TIERS)) if bounds[index] < end <= bounds[index + 1])
 
 
 def _estimate_codec_s(
-    profile: Profile, decision: Decision, p: int, q: int, end: int, split: str
+    profile: Profile, decision: Decision, bounds: _Bounds, split: str
 ) -> list[float]:
     """Seconds of encoding and decoding on each tier.
 
     Image files have the mean size of the split's files.
     """
+    _, p, q, end = bounds
     seconds = [0.0, 0.0, 0.0]
     codec = profile.variants[decision.variant].codecs.get(decision.codec)
     if codec is not None and p < end:
         seconds[0] = codec.encode_s["device"][p]
         if p < q:  # an edge that runs no stages forwards the payload without decoding it
-            seconds[1] = codec.decode_s["edge"][p] + (codec.encode_s["edge"][q] if q < end else 0.0)
+            encode_s = codec.encode_s["edge"][q] if q < end else 0.0
+            seconds[1] = codec.decode_s["edge"][p] + encode_s
         if q < end:
             seconds[2] = codec.decode_s["cloud"][q]
+
     if profile.files is not None:
         tier = find_decoding_tier(decision)
         fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
@@ -244,15 +239,18 @@ def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) 
     codec = decision.codec
     if cut == 0 and profile.files is not None and not is_for_images(codec):
         return HEADER_BYTES + profile.files.compute_mean_bytes(split)
-    return float(
-        variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut]
-    )
+    if codec in variant.codecs:
+        return float(variant.codecs[codec].cut_bytes[cut])
+    return float(variant.cut_bytes[cut])
 
 
 def _compute_error(
     profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None
 ) -> float:
-    if leaves is None and not decision.early_exit and decision.codec == "identity":
+    """Compute the error rate among the examples that leave at `exit`, or all if none does."""
+    if leaves is not None and leaves.any():
+        is_correct = find_correct_predictions(profile, decision, exit, split)
+        return 1.0 - float(is_correct[leaves].mean())
+    if not decision.early_exit and decision.codec == "identity":
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
-    right = find_correct_predictions(profile, decision, exit, split)
-    return 1.0 - float(right[leaves].mean() if leaves is not None else right.mean())
+    return 1.0 - float(find_correct_predictions(profile, decision, exit, split).mean())

@@ -43,57 +43,61 @@ from drlctl.envs.scenario import FleetFactors
 from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
-"""Number of other devices' requests within one deadline at which the extra prices of a crowd reach
-half their maximum.
+"""The size of a crowd at which its extra prices reach half their maximum.
+
+It is a number of other devices' requests within one deadline.
 """
 CROWD_QUEUE_FACTORS = (0.0, 0.0, 9.0)
-"""In an endless crowd, the factors for the queues of device, uplink and edge are higher by these
-multiples of themselves.
+"""The growth of the queue factors of device, uplink and edge in an endless crowd.
+
+Each factor is higher by this multiple of itself.
 """
-CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.15, 4.0
+CROWD_MARGIN = 0.15
+CROWD_FIRST_MARGIN = 4.0
 """The two margins of FleetFactors rise by these times the square of the crowd.
 
 All these constants were fitted to simulated fleets.
 """
 FIRST_REQUESTS = 10.0
-"""Number of requests over which the extra margin of a device's first requests falls by a factor of
-e.
-"""
+"""Number of requests over which the extra margin of the first ones falls by a factor of e."""
 _NO_MARGIN_S = 1e-9
 _USUAL_FACTORS = FleetFactors()
 
 
 def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
-    """[N] the crowd level, from 0 for a lone device to 1 for an endless crowd.
+    """Estimate the crowd level [N], from 0 for a lone device to 1 for an endless crowd.
 
     Assumes that all devices have this one's request rate.
     """
     if raw.contention is None:
         return np.zeros(len(raw))
-    own_per_s = np.maximum(
-        np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S)
-    )
-    squared = (
-        np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD
-    ) ** 2
+
+    smoothed_per_s = np.minimum(raw.arrival_rate_per_s, MAX_COUNT)
+    recent_per_s = 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S)
+    own_per_s = np.maximum(smoothed_per_s, recent_per_s)
+
+    num_others = np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT)
+    squared = (num_others * own_per_s * deadline_s / HALF_CROWD) ** 2
     return squared / (1 + squared)
 
 
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
-    """[N] the safety margin as a share of the deadline; 0 without other devices.
+    """Compute the safety margin [N] as a share of the deadline. It is 0 without other devices.
 
-    `crowd` is from `estimate_crowd`.
+    Args:
+        contention: `RawState.contention`.
+        crowd: The result of `estimate_crowd`.
+        factors: The fields of FleetFactors, whose last two rows are the margins.
     """
-    first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp(
-        (1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS
-    )
-    return ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(
-        crowd.dtype
-    )
+    margin = factors[3] + CROWD_MARGIN * crowd**2
+    first_margin = factors[4] + CROWD_FIRST_MARGIN * crowd**2
+    decay = np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
+    has_others = contention[NUM_OTHERS] > 0
+    return ((margin + first_margin * decay) * has_others).astype(crowd.dtype)
 
 
 class FleetPrice:
-    """Prices of a cost model's D decisions.
+    """Estimates how a cost model's D decisions affect other devices, and are affected by them.
 
     `factors` [5, N] or [5, 1] are the fields of FleetFactors.
     """
@@ -105,17 +109,14 @@ class FleetPrice:
             for tier in ("edge", "cloud")
         )
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
-        """[D, 3] what each decision occupies: seconds of the edge, bytes on the wan, and seconds of
-        the cloud.
-        """
+        """[D, 3] what each decision occupies: edge seconds, wan bytes, and cloud seconds."""
         self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
-        self.factors = np.array(
-            msgspec.structs.astuple(cost_model.fleet_factors or _USUAL_FACTORS), dtype
-        )[:, None]
+        factors = msgspec.structs.astuple(cost_model.fleet_factors or _USUAL_FACTORS)
+        self.factors = np.array(factors, dtype)[:, None]
         """[5, 1] the cost model's fleet factors, or the default ones."""
 
     def estimate_lost_s(self, raw: RawState, factors: FloatArray) -> FloatArray:
-        """[D, N] the seconds of extra waiting that each decision causes to other devices."""
+        """Estimate the seconds of extra waiting that each decision causes other devices, [D, N]."""
         if raw.contention is None:
             jobs = np.zeros((3, len(raw)))
         else:
@@ -136,12 +137,11 @@ class FleetPrice:
     def estimate_risk(
         self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray
     ) -> FloatArray:
-        """[D, N] the probability of a miss that an offloaded request has beyond the predicted one,
-        `miss`.
-
-        `margin` is [N].
+        """Estimate an offloaded request's probability of a miss beyond the predicted `miss`.
 
         It is a half at the deadline, and falls by a factor of e with each margin before it.
+        `margin` is [N], and the result is [D, N].
         """
         spare = np.maximum(deadline_s - latency_s, 0.0) / (margin * deadline_s + _NO_MARGIN_S)
-        return self._sends * (margin > 0) * (1 - miss) * np.exp(-spare) / 2
+        is_at_risk = self._sends * (margin > 0)
+        return is_at_risk * (1 - miss) * np.exp(-spare) / 2

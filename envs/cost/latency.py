@@ -73,7 +73,10 @@ LINEAR = (
 
 MIN_RATE_BYTES_PER_S = 1.0
 """Lower limit of estimated link rates, as in runtime/transport/link_rates.py."""
-MAX_SECONDS, MAX_BYTES, MAX_RATE, MAX_COUNT = 1e4, 1e12, 1e12, 1e4
+MAX_SECONDS = 1e4
+MAX_BYTES = 1e12
+MAX_RATE = 1e12
+MAX_COUNT = 1e4
 """Upper limits of the raw fields, which keep products finite in float32.
 
 MAX_COUNT also limits arrivals per second.
@@ -84,6 +87,7 @@ _Columns = Mapping[str, FloatArray]
 
 @cache
 def _build_limits() -> tuple[FloatArray, FloatArray]:
+    """Build the lowest and the highest value of each raw field, [RAW_FIELDS, 1] each."""
     low = np.zeros((len(RAW_FIELDS), 1))
     high = np.full((len(RAW_FIELDS), 1), MAX_COUNT)
     for name, row in ROW.items():
@@ -117,6 +121,10 @@ class Inputs:
         self._low = np.repeat(low, num, axis=1).astype(dtype)
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
+        self.has_factors = False
+        """Whether the last `fill` had machines or input sizes other than the cost model's."""
+        self.pressure: FloatArray | None = None
+        """`RawState.pressure` of the last `fill`."""
 
         # The arrays below are views of `rows`. They are made once, because `fill` runs for every
         # decision.
@@ -124,12 +132,6 @@ class Inputs:
         self._times = self._slice_rows("cloud_time", "device_time")
         self._scaled = self._slice_rows("squared_edge", "arrivals_inverse_rate")
         self._squared = self._slice_rows("squared_edge", "squared_device")
-        self.has_factors = False
-        """Whether the states of the last `fill` have machines or input sizes that differ from the
-        cost model's.
-        """
-        self.pressure: FloatArray | None = None
-        """`RawState.pressure` of the last `fill`."""
         self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._slice_rows("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._slice_rows("cloud_busy", "device_busy")
@@ -158,43 +160,28 @@ class Inputs:
         """Compute the rows from N raw states."""
         np.minimum(raw.matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
+
         # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's
         # backlog.
         self._left[...] = self._backlogs
         np.sign(self._three_backlogs, out=self._busy)
+
+        # The links' queues.
         np.reciprocal(self._rates, out=self._inverse_rates)
         np.multiply(self._outstanding, self._wan_then_uplink_inverse_rate, out=self._queues)
         np.add(self._uplink_queue, self._overdue, out=self._uplink_queue)
+
+        # The products with the arrival rate, for the delays of later requests.
         np.multiply(self._edge_then_device, self._arrivals, out=self._arrivals_edge_then_device)
         np.multiply(self._arrivals, self._uplink_inverse_rate, out=self._scratch)
         np.multiply(
             self._queue_then_inverse_rate, self._scratch, out=self._arrivals_queue_then_inverse_rate
         )
+        self._squared[...] = self._arrivals
+
         np.log(self._rates, out=self._log_rates)
         np.log(self._means, out=self._log_means)
-        self._squared[...] = self._arrivals
-        if self.has_factors:  # the last call has left its time factors here
-            self._times[:] = 1.0
-
-        self.has_factors = raw.machines is not None or raw.input_scale is not None
-        if raw.machines is not None:
-            # Each of these pairs of rows is (edge, device). `factors` has their time factors, and
-            # then their load factors.
-            factors = compute_machine_factors(cost_model, raw.machines)
-            self._times[1:] = factors[:2]
-            self._busy *= self._times
-            self._arrivals_edge_then_device *= factors[2:]
-            self._squared *= factors[2:] ** 2
-        if raw.input_scale is not None:
-            # The last two are also part of `_scaled`, because they multiply the square of a time or
-            # a size.
-            for rows in (
-                self._scaled,
-                self._inverse_rates,
-                self._squared,
-                self["arrivals_inverse_rate"],
-            ):
-                np.multiply(rows, raw.input_scale, out=rows)
+        self._apply_factors(raw, cost_model)
 
         self.pressure = raw.pressure
         self.deadline_s = self._values[INPUT["deadline_s"]]
@@ -206,6 +193,32 @@ class Inputs:
         self.uplink_queue = self._values[INPUT["uplink_queue"]]
         self.uplink_spread = self._values[INPUT["uplink_spread"]]
 
+    def _apply_factors(self, raw: RawState, cost_model: CostModel) -> None:
+        """Scale the rows for machines and input sizes that differ from the cost model's."""
+        if self.has_factors:  # the last call has left its time factors here
+            self._times[:] = 1.0
+        self.has_factors = raw.machines is not None or raw.input_scale is not None
+
+        if raw.machines is not None:
+            # Each of these pairs of rows is (edge, device). `factors` has their time factors, and
+            # then their load factors.
+            factors = compute_machine_factors(cost_model, raw.machines)
+            self._times[1:] = factors[:2]
+            self._busy *= self._times
+            self._arrivals_edge_then_device *= factors[2:]
+            self._squared *= factors[2:] ** 2
+
+        if raw.input_scale is not None:
+            # The last two are also part of `_scaled`, because they multiply the square of a time or
+            # a size.
+            for rows in (
+                self._scaled,
+                self._inverse_rates,
+                self._squared,
+                self["arrivals_inverse_rate"],
+            ):
+                np.multiply(rows, raw.input_scale, out=rows)
+
     def __getitem__(self, name: str) -> FloatArray:
         """The row of that name, [N]."""
         return self.rows[INPUT[name]]
@@ -215,10 +228,10 @@ class Inputs:
 
 
 def compute_machine_factors(cost_model: CostModel, machines: FloatArray) -> FloatArray:
-    """[4, N]: the time factors of edge and device, then their load factors, from
-    `RawState.machines`.
+    """Compute the time factors of edge and device, and then their load factors, [4, N].
 
-    A request adds its load factor times as much to a node's backlog as the cost model says.
+    `machines` is `RawState.machines`. A request adds its load factor times as much to a node's
+    backlog as the cost model says.
     """
     times = np.clip(machines[:2], 1 / MAX_COUNT, MAX_COUNT)
     usual = np.array([[cost_model.cores("edge").number], [cost_model.cores("device").number]])
@@ -227,7 +240,7 @@ def compute_machine_factors(cost_model: CostModel, machines: FloatArray) -> Floa
 
 
 def build_linear_terms(cost_model: CostModel) -> FloatArray:
-    """Coefficients of COLUMNS, float64 [LINEAR, V, COLUMNS].
+    """Build the coefficients of COLUMNS for every term, float64 [LINEAR, V, COLUMNS].
 
     x_late        backlog of queue x (device, uplink, edge, wan, cloud) minus the time at which the
                   request would reach it without waiting; 0 if the exit path does not use x
@@ -247,48 +260,50 @@ def build_linear_terms(cost_model: CostModel) -> FloatArray:
         name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte
     }
     device_s, edge_s = _compute_occupied_s(cost_model, column)
+    sent_bytes = column["uplink_bytes"]
     row = _UNIT_ROWS
-    terms = {
-        **_build_time_terms(cost_model, column, row, fixed=1.0),
-        "device_imposed": device_s * row["arrivals_device"]
-        + device_s**2 / 2 * row["squared_device"],
-        "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"]
-        + column["uplink_bytes"] ** 2 / 2 * row["arrivals_inverse_rate"],
-        "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
-    }
+
+    terms = _build_time_terms(cost_model, column, row, fixed=1.0)
+    for queue, amount, arrivals, squared in (
+        ("device", device_s, "arrivals_device", "squared_device"),
+        ("uplink", sent_bytes, "arrivals_uplink", "arrivals_inverse_rate"),
+        ("edge", edge_s, "arrivals_edge", "squared_edge"),
+    ):
+        terms[f"{queue}_imposed"] = amount * row[arrivals] + amount**2 / 2 * row[squared]
     return np.array([terms[name] for name in LINEAR])
 
 
 def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
-    """The change of the linear terms for each byte by which an image file is larger than the mean,
-    float64 [LINEAR, V, COLUMNS].
+    """Build the change of the linear terms per byte by which an image file exceeds the mean.
 
-    `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
-    The imposed delays are quadratic in the size, and this is their derivative at the mean.
+    The result is float64 [LINEAR, V, COLUMNS]. `facts` is `CostModel.per_file_byte`, or a part of
+    it with zeros for the rest. The imposed delays are quadratic in the size, and this is their
+    derivative at the mean.
     """
     mean = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
     change = {name: values[:, None] for name, values in facts.items()}
     device_s, edge_s = _compute_occupied_s(cost_model, mean)
     more_device_s, more_edge_s = _compute_occupied_s(cost_model, change)
+    sent_bytes = mean["uplink_bytes"]
+    more_bytes = change["uplink_bytes"]
     row = _UNIT_ROWS
-    terms = {
-        **_build_time_terms(cost_model, change, row, fixed=0.0),
-        "device_imposed": more_device_s
-        * (row["arrivals_device"] + device_s * row["squared_device"]),
-        "uplink_imposed": change["uplink_bytes"]
-        * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_inverse_rate"]),
-        "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
-    }
+
+    terms = _build_time_terms(cost_model, change, row, fixed=0.0)
+    for queue, amount, more, arrivals, squared in (
+        ("device", device_s, more_device_s, "arrivals_device", "squared_device"),
+        ("uplink", sent_bytes, more_bytes, "arrivals_uplink", "arrivals_inverse_rate"),
+        ("edge", edge_s, more_edge_s, "arrivals_edge", "squared_edge"),
+    ):
+        terms[f"{queue}_imposed"] = more * (row[arrivals] + amount * row[squared])
     return np.array([terms[name] for name in LINEAR])
 
 
 def build_tensor_terms(cost_model: CostModel) -> FloatArray:
-    """Corrections to the terms of an image file if the input is tensors of the same size, float64
-    [3, LINEAR, V, COLUMNS].
+    """Build the corrections to an image file's terms for an input of tensors of the same size.
 
-    They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.
-    Tensors are not decoded, and they are so much larger than files that the derivative of the
-    imposed delays would not do.
+    The result is float64 [3, LINEAR, V, COLUMNS]: the coefficients of 1, b and b^2, where b is the
+    size minus that of the mean file. Tensors are not decoded, and they are so much larger than
+    files that the derivative of the imposed delays would not do.
     """
     change = cost_model.per_file_byte
     nothing = np.zeros(cost_model.num_exit_paths)
@@ -300,24 +315,21 @@ def build_tensor_terms(cost_model: CostModel) -> FloatArray:
 
     # `build_file_terms` counts decoding and sending for each byte. The coefficient of b takes back
     # the decoding.
+    only_decoding = change | {"uplink_bytes": nothing, "wan_bytes": nothing}
+    linear = -build_file_terms(cost_model, only_decoding)
+
     square = np.zeros_like(constant)
     square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_inverse_rate")] = (
         change["uplink_bytes"] ** 2 / 2
     )
-    return np.stack(
-        [
-            constant,
-            -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}),
-            square,
-        ]
-    )
+    return np.stack([constant, linear, square])
 
 
 def _compute_occupied_s(model: CostModel, column: _Columns) -> tuple[FloatArray, FloatArray]:
     """Seconds that a request adds to the backlogs of device and edge, each [V, 1]."""
-    return column["device_s"] * model.cores("device").load_factor, column["edge_s"] * model.cores(
-        "edge"
-    ).load_factor
+    device_s = column["device_s"] * model.cores("device").load_factor
+    edge_s = column["edge_s"] * model.cores("edge").load_factor
+    return device_s, edge_s
 
 
 def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
@@ -333,7 +345,7 @@ def _build_time_terms(
 ) -> dict[str, FloatArray]:
     """The late terms, the latency and the sending times, each [V, COLUMNS].
 
-    `fixed`: factor of all times that do not depend on `column`. It is 1 for the terms themselves,
+    `fixed` multiplies all times that do not depend on `column`. It is 1 for the terms themselves,
     and 0 for their change per byte.
     """
     # Both are flags of the resources that an exit path uses. Only `uses` includes the factor
@@ -347,14 +359,17 @@ def _build_time_terms(
     }
     uplink_s = column["uplink_bytes"] * row["uplink_inverse_rate"]
     wan_s = column["wan_bytes"] * row["wan_inverse_rate"]
+
     # `at_x` is the time at which the request reaches queue x if it waits nowhere.
     at_uplink = computing["device"]
-    at_edge = (
-        at_uplink + uplink_s + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
-    )
+    uplink_delay = uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
+    at_edge = at_uplink + uplink_s + uplink_delay
     at_wan = at_edge + computing["edge"]
-    at_cloud = at_wan + wan_s + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
+    wan_delay = uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
+    at_cloud = at_wan + wan_s + wan_delay
+
     uplink_back, wan_back = compute_returns_s(uses, row)
+    base = fixed * overheads.base_s * one
 
     return {
         "device_late": uses["device"] * row["device_backlog_s"],
@@ -362,18 +377,16 @@ def _build_time_terms(
         "edge_late": is_used["edge"] * (fixed * row["edge_left"] - at_edge),
         "wan_late": is_used["wan"] * (fixed * row["wan_queue"] - at_wan),
         "cloud_late": is_used["wan"] * (fixed * row["cloud_left"] - at_cloud),
-        "latency_s": fixed * overheads.base_s * one
-        + at_cloud
-        + computing["cloud"]
-        + (uplink_back + wan_back),
+        "latency_s": base + at_cloud + computing["cloud"] + (uplink_back + wan_back),
         "uplink_s": uplink_s,
         "wan_s": wan_s,
     }
 
 
 def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArray, FloatArray]:
-    """The times of the response's way back on uplink and wan: [V, COLUMNS] each, or with Inputs
-    [V, N].
+    """Compute the times of the response's way back on the uplink and on the wan.
+
+    Each is [V, COLUMNS] if `row` has unit rows, and [V, N] if it is `Inputs`.
     """
     return (
         uses["uplink"] * (row["uplink_delay_s"] + row["uplink_response_s"]),
@@ -382,11 +395,12 @@ def compute_returns_s(uses: _Columns, row: _Columns | Inputs) -> tuple[FloatArra
 
 
 def find_uses(cost_model: CostModel) -> dict[str, FloatArray]:
-    """Resource -> float64 [V, 1]: 1 if the exit path uses it.
+    """Map each resource to flags, float64 [V, 1], that are 1 for the exit paths that use it.
 
     An exit path that uses the wan also uses the cloud's processor.
     """
-    (p, q), end = cost_model.exit_path_cuts, cost_model.exit_path_ends
+    p, q = cost_model.exit_path_cuts
+    end = cost_model.exit_path_ends
     used = {
         # Encoding alone occupies the device too.
         "device": (p > 0) | (np.array(cost_model.device_s) > 0),

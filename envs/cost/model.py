@@ -1,5 +1,4 @@
-"""The cost model: compute times, payload sizes and accuracies of all decisions, from which costs
-are predicted.
+"""The cost model: the compute times, payload sizes and accuracies of all decisions.
 
 It is computed from a profile (runtime/profiling/profile.py) and a scenario. Predictions
 (envs/cost/predictor.py) need only the cost model. A decision with cuts (p, q) whose exit is after
@@ -7,7 +6,7 @@ It is computed from a profile (runtime/profiling/profile.py) and a scenario. Pre
 
     runs stages [0, p) on the device          if p > 0
     sends the tensors of cut p to the edge    if p < end       (the result comes back the same way)
-    runs stages [p, q) on the edge            if p < q         (if p == q < end, the edge only forwards)
+    runs stages [p, q) on the edge            if p < q         (if p == q < end, it only forwards)
     sends the tensors of cut q to the cloud   if q < end       (the result comes back the same way)
     runs stages [q, end) in the cloud         if q < end
 
@@ -59,6 +58,7 @@ PER_DECISION = ("similarity", "loss_levels")
 
 
 def _are_amounts(values: Sequence[float]) -> bool:
+    """Return whether all values are finite and not negative."""
     return all(map(math.isfinite, values)) and min(values, default=0.0) >= 0
 
 
@@ -82,20 +82,40 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def slowed(self, factors: Sequence[float]) -> FileInputs:
         """A copy with the decoding times of device, edge and cloud multiplied by these factors."""
-        per_byte = tuple(
-            factor * value for factor, value in zip(factors, self.decode_s_per_byte, strict=True)
-        )
-        fixed = self.decode_s and tuple(
-            factor * value for factor, value in zip(factors, self.decode_s, strict=True)
-        )
+
+        def scale(times_s: Sequence[float]) -> tuple[float, ...]:
+            return tuple(factor * time_s for factor, time_s in zip(factors, times_s, strict=True))
+
+        per_byte = scale(self.decode_s_per_byte)
+        fixed = None if self.decode_s is None else scale(self.decode_s)
         return replace(self, decode_s_per_byte=per_byte, decode_s=fixed)
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
-    """Constants of D decisions with V exit paths, as plain data that can be stored as JSON.
+    """The compute times, payload sizes and accuracies of D decisions, as plain data.
 
-    Raises InvalidProfile for tuples of wrong lengths, exits that do not exist, numbers that are
-    negative or not finite, and shares that do not sum to 1.
+    An environment has one as `cost_model`, and a custom policy gets one when it is constructed.
+    `Predictor` predicts latencies and costs from it. It can be stored as JSON.
+
+    Most fields have an entry for each of V exit paths. An exit path is a decision together with the
+    exit at which a request really leaves. A decision has one, unless it has early exit or is a
+    cascade.
+
+    Raises:
+        InvalidProfile: A tuple has the wrong length, an exit does not exist, a number is negative
+            or not finite, or a decision's shares do not sum to 1.
+
+    Example:
+        >>> import drlctl, gymnasium
+        >>> env = gymnasium.make("drlctl/Placement-v0").unwrapped
+        >>> cost_model = env.cost_model
+        >>> cost_model.num_decisions
+        8
+        >>> float(cost_model.mean("uplink_bytes")[0])  # the first decision stays on the device
+        0.0
+        >>> cost_model.restrict(cost_model.decisions[:3]).num_decisions
+        3
+        >>> env.close()
     """
 
     model: str
@@ -118,12 +138,14 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     expected_error: tuple[float, ...]
     """[V] 1 - accuracy, measured on `split`.
 
-    For your own model, policies count each disagreement with it as an error,
-    except in a cascade, whose disagreement the owner has accepted.
+    For your own model, policies count each disagreement with it as an error, except in a cascade,
+    whose disagreement the owner has accepted.
     """
     leakage: tuple[float, ...]
-    """[V] 1 if the raw input leaves the device, 0 if nothing does, else the distance correlation of
-    the sent tensors with it.
+    """[V] how much the sent data reveal of the input.
+
+    It is 1 if the raw input leaves the device, and 0 if nothing does. Otherwise it is the distance
+    correlation of the sent tensors with the input.
     """
     memory_bytes: tuple[float, ...]
     """[V] sum of the peak resident sets of the tiers that compute."""
@@ -151,16 +173,19 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     files: FileInputs | None = None
     """None: inputs are tensors."""
     similarity: tuple[float, ...] = ()
-    """[D] structural similarity between an image and its reconstruction from the sent data; empty:
-    not measured.
+    """[D] structural similarity between an image and its reconstruction from the sent data.
+
+    It is empty if that was not measured.
     """
     joules: tuple[float, ...] = ()
-    """[V] energy summed over the tiers in an energy table; empty: use the device's energy, from
-    `compute_power` and `radio_power`.
+    """[V] energy summed over the tiers in an energy table.
+
+    If it is empty, the device's energy counts, from `compute_power` and `radio_power`.
     """
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
-    """Factors of the price of later requests' waiting for the device, the uplink and the edge
-    (agents/heuristics/queue_price.py).
+    """Factors of the price of later requests' waiting for the device, the uplink and the edge.
+
+    See agents/heuristics/queue_price.py.
     """
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers; None: the usual ones."""
@@ -177,8 +202,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     A much shorter one is drift; 0: unknown.
     """
     heartbeats_keep_radio_awake: bool = False
-    """Whether heartbeats come within the radio's tail time, so that no decision changes the energy
-    of promotion and tail.
+    """Whether heartbeats come within the radio's tail time.
+
+    If so, no decision changes the energy of promotion and tail.
     """
     model_version: str = ""
     """Version of the profiled model; empty: unknown."""
@@ -195,89 +221,46 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     Needed to fit the times to the speeds of single stages.
     """
     has_prices: bool = False
-    """Whether goals add prices to the objective, so that the action set needs frugal decisions too.
-    """
+    """Whether goals add prices to the objective, so that the action set needs frugal decisions."""
     loss_levels: tuple[LossLevel, ...] = ()
     """[D] when the owner allows each decision; empty: at any time."""
 
     def __post_init__(self) -> None:
-        if (
-            sorted(set(self.exit_path_decision)) != list(range(len(self.decisions)))
-            or not self.decisions
-        ):
-            known = len(set(self.exit_path_decision))
+        self._check_exit_paths()
+        self._check_exits()
+        self._check_shares()
+        self._check_optional_tuples()
+        self._check_scalars()
+
+    def _check_exit_paths(self) -> None:
+        """Check that each decision has an exit path, and each exit path has all its facts."""
+        owners = set(self.exit_path_decision)
+        if not self.decisions or owners != set(range(len(self.decisions))):
             raise InvalidProfile(
                 f"cost model: every decision needs an exit path, got {len(self.decisions)}"
-                f" decisions and exit paths of {known}"
+                f" decisions and exit paths of {len(owners)}"
             )
 
+        num_paths = len(self.exit_path_decision)
         for name in PER_EXIT_PATH:
             values = getattr(self, name)
-            if len(values) != len(self.exit_path_decision):
+            if len(values) != num_paths:
                 raise InvalidProfile(
-                    f"cost model: {name} has {len(values)} entries for"
-                    f" {len(self.exit_path_decision)} exit paths, needs one each"
+                    f"cost model: {name} has {len(values)} entries for {num_paths} exit paths,"
+                    " needs one each"
                 )
             if not _are_amounts(values):
                 raise InvalidProfile(f"cost model: every {name} must be finite and >= 0")
 
-        if len(self.joules) not in (0, len(self.exit_path_decision)) or not _are_amounts(
-            self.joules
-        ):
+        if len(self.joules) not in (0, num_paths) or not _are_amounts(self.joules):
             raise InvalidProfile(
                 "cost model: joules must be finite and >= 0, one for each exit path or none"
             )
 
-        self._check_exits()
-        self._check_shares()
-        for _, times_s in self.reference_s:
-            if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not _are_amounts(
-                times_s
-            ):
-                raise InvalidProfile(
-                    "cost model: reference_s must be finite and >= 0, one for each stage and each"
-                    " exit"
-                )
-
-        for name in PER_DECISION:
-            if (length := len(getattr(self, name))) not in (0, len(self.decisions)):
-                raise InvalidProfile(
-                    f"cost model: {name} has {length} entries for {len(self.decisions)} decisions,"
-                    " needs one each or none"
-                )
-
-        if not 0 < self.deadline_s < math.inf:
-            raise InvalidProfile(
-                f"cost model: deadline_s must be finite and > 0, got {self.deadline_s}"
-            )
-
-        for name, value in (
-            ("result_bytes", self.result_bytes),
-            *msgspec.structs.asdict(self.overheads).items(),
-        ):
-            if not (math.isfinite(value) and value >= 0):
-                raise InvalidProfile(f"cost model: {name} must be finite and >= 0, got {value}")
-
-    def cores(self, tier: Tier) -> Cores:
-        """The cores of a tier."""
-        if self.tier_cores is None:
-            return Cores()
-        return self.tier_cores[TIERS.index(tier)]
-
-    def fits_version(self, version: str) -> bool:
-        """Whether the cost model is for this version of the model.
-
-        An unknown version fits every other.
-        """
-        return version == self.model_version or not version or not self.model_version
-
     def _check_exits(self) -> None:
         num_exits = len(self.exit_ends)
-        if (
-            num_exits == 0
-            or self.exit_ends[0] < 1
-            or list(self.exit_ends) != sorted(set(self.exit_ends))
-        ):
+        is_rising = list(self.exit_ends) == sorted(set(self.exit_ends))
+        if num_exits == 0 or self.exit_ends[0] < 1 or not is_rising:
             raise InvalidProfile(
                 f"cost model: exit_ends must rise from at least 1, got {self.exit_ends}"
             )
@@ -292,6 +275,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     def _check_shares(self) -> None:
         if list(self.exit_path_decision) != sorted(self.exit_path_decision):
             raise InvalidProfile("cost model: exit_path_decision must rise")
+
         shares = np.bincount(np.array(self.exit_path_decision), np.array(self.exit_path_share))
         worst = int(np.abs(shares - 1.0).argmax())
         if abs(shares[worst] - 1.0) > 1e-6:
@@ -299,16 +283,70 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 f"cost model: the exit path shares of decision {worst} must sum to 1, got"
                 f" {shares[worst]:g}"
             )
+
         if any(
             each.first is not None and self.exit_path_decision.count(index) != 2
             for index, each in enumerate(self.decisions)
         ):
             raise InvalidProfile("cost model: every cascade needs two exit paths")
+
         if max(self.expected_error) > 1:
             raise InvalidProfile(
                 "cost model: every expected_error must be in 0..1, got"
                 f" {max(self.expected_error):g}"
             )
+
+    def _check_optional_tuples(self) -> None:
+        num_stages_and_heads = self.exit_ends[-1] + len(self.exit_ends)
+        for _, times_s in self.reference_s:
+            if len(times_s) != num_stages_and_heads or not _are_amounts(times_s):
+                raise InvalidProfile(
+                    "cost model: reference_s must be finite and >= 0, one for each stage and each"
+                    " exit"
+                )
+
+        for name in PER_DECISION:
+            length = len(getattr(self, name))
+            if length not in (0, len(self.decisions)):
+                raise InvalidProfile(
+                    f"cost model: {name} has {length} entries for {len(self.decisions)} decisions,"
+                    " needs one each or none"
+                )
+
+    def _check_scalars(self) -> None:
+        if not 0 < self.deadline_s < math.inf:
+            raise InvalidProfile(
+                f"cost model: deadline_s must be finite and > 0, got {self.deadline_s}"
+            )
+
+        amounts = {"result_bytes": self.result_bytes, **msgspec.structs.asdict(self.overheads)}
+        for name, value in amounts.items():
+            if not (math.isfinite(value) and value >= 0):
+                raise InvalidProfile(f"cost model: {name} must be finite and >= 0, got {value}")
+
+    def cores(self, tier: Tier) -> Cores:
+        """Return the cores of a tier.
+
+        Args:
+            tier: "device", "edge" or "cloud".
+
+        Returns:
+            Their number and their speed-up. A tier has one core unless `tier_cores` says otherwise.
+        """
+        if self.tier_cores is None:
+            return Cores()
+        return self.tier_cores[TIERS.index(tier)]
+
+    def fits_version(self, version: str) -> bool:
+        """Check whether the cost model is for this version of the model.
+
+        Args:
+            version: The model's version, or an empty string if it is unknown.
+
+        Returns:
+            Whether the versions are equal, or either of them is unknown.
+        """
+        return version == self.model_version or not version or not self.model_version
 
     @cached_property
     def num_decisions(self) -> int:
@@ -316,9 +354,16 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return len(self.decisions)
 
     def find(self, decision: Decision) -> int:
-        """Index of a decision, whatever its tau and route.
+        """Find the index of a decision.
 
-        Raises InvalidDecision for a decision that the cost model does not have.
+        Args:
+            decision: The decision. Its tau and route are ignored.
+
+        Returns:
+            Its index in `decisions`.
+
+        Raises:
+            InvalidDecision: The cost model does not have the decision.
         """
         try:
             return self._index[decision.to_candidate()]
@@ -333,20 +378,19 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return decision in self._index
 
     def _describe_nearest(self, decision: Decision) -> str:
-        """The allowed decision with the same variant, exit and codec if possible, and the nearest
-        cuts.
+        """Describe the cost model's decision that is most like this one.
+
+        It has the same variant, exit and codec if possible, and the nearest partition points.
         """
 
         def measure_distance(other: Decision) -> tuple[int, ...]:
-            cuts = sum(
-                abs(mine - theirs) for mine, theirs in zip(decision.cuts, other.cuts, strict=True)
-            )
-            others = (other.codec != decision.codec, other.early_exit != decision.early_exit)
+            cuts = zip(decision.cuts, other.cuts, strict=True)
             return (
                 other.variant != decision.variant,
                 abs(other.exit - decision.exit),
-                *others,
-                cuts,
+                other.codec != decision.codec,
+                other.early_exit != decision.early_exit,
+                sum(abs(mine - theirs) for mine, theirs in cuts),
             )
 
         nearest = min(self.decisions, key=measure_distance)
@@ -357,7 +401,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def always_starts_on_device(self) -> bool:
-        """Whether every decision computes at least a stage on the device, as under a privacy limit."""
+        """Whether every decision computes a stage on the device, as under a privacy limit."""
         return all(decision.cuts[0] for decision in self.decisions)
 
     @cached_property
@@ -370,23 +414,29 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def mixture(self) -> np.ndarray:
-        """float64 [D, V]: the share of each exit path in each decision.
+        """The share of each exit path in each decision, float64 [D, V].
 
         Its product with values of exit paths gives their means.
         """
         mixture = np.zeros((self.num_decisions, self.num_exit_paths))
-        mixture[np.array(self.exit_path_decision), np.arange(self.num_exit_paths)] = (
-            self.exit_path_share
-        )
+        owners = np.array(self.exit_path_decision)
+        mixture[owners, np.arange(self.num_exit_paths)] = self.exit_path_share
         return mixture
 
     def mean(self, fact: str) -> np.ndarray:
-        """float64 [D]: mean of one of FACTS over the exit paths of each decision."""
+        """Average a field over the exit paths of each decision.
+
+        Args:
+            fact: The name of one of the fields from `device_s` to `memory_bytes`.
+
+        Returns:
+            The means, weighted by the exit paths' shares, float64 [D].
+        """
         return self.mixture @ np.array(getattr(self, fact))
 
     @cached_property
     def exit_path_ends(self) -> np.ndarray:
-        """int64 [V]: number of stages that run on each exit path."""
+        """The number of stages that run on each exit path, int64 [V]."""
         return np.array(self.exit_ends)[np.array(self.exit_path_exit)]
 
     @cached_property
@@ -404,7 +454,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def exit_path_steps(self) -> list[Decision]:
-        """[V] each exit path's decision. For a cascade it is the step that answers."""
+        """The decision of each exit path, [V]. For a cascade it is the step that answers."""
         steps = [self.decisions[owner] for owner in self.exit_path_decision]
         for path in self.escalations:
             steps[path - 1 : path + 1] = split_cascade(steps[path], self.exit_ends)
@@ -412,9 +462,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def first_step_errors(self) -> dict[Decision, float]:
-        """The first step of each cascade -> the expected error of its responses that do not
-        escalate.
-        """
+        """The expected error of each cascade's first step, among responses that do not escalate."""
         return {
             self.exit_path_steps[path - 1]: self.expected_error[path - 1]
             for path in self.escalations
@@ -422,11 +470,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def exit_path_cuts(self) -> np.ndarray:
-        """int64 [2, V]: the cuts p and q of each exit path's step."""
+        """The partition points p and q of each exit path's step, int64 [2, V]."""
         return np.array([step.cuts for step in self.exit_path_steps]).T
 
     def _list_decodings(self) -> list[tuple[int, int]]:
-        """(exit path, index of a tier that decodes its image file).
+        """List the pairs of an exit path and the index of a tier that decodes its image file.
 
         An escalation decodes it twice, first on the device.
         """
@@ -437,8 +485,10 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
-        """Fact -> float64 [V]: its change for each byte by which an image file or a packed input is
-        larger than the mean.
+        """The change of the times and payload sizes with the size of the input.
+
+        It maps a field's name to float64 [V]: the change for each byte by which an image file or a
+        packed input is larger than the mean.
         """
         change = {
             name: np.zeros(self.num_exit_paths)
@@ -465,64 +515,81 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def decoding_s(self) -> dict[str, np.ndarray]:
-        """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding an image file
-        of mean size.
+        """The parts of `device_s`, `edge_s` and `cloud_s` that decode an image file of mean size.
+
+        It maps each of these names to float64 [V].
         """
         parts = {f"{tier}_s": np.zeros(self.num_exit_paths) for tier in TIERS}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
                 fixed_s = self.files.decode_s[tier] if self.files.decode_s is not None else 0.0
-                parts[f"{TIERS[tier]}_s"][exit_path] += (
-                    fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
-                )
+                variable_s = self.files.mean_bytes * self.files.decode_s_per_byte[tier]
+                parts[f"{TIERS[tier]}_s"][exit_path] += fixed_s + variable_s
         return parts
 
     @cached_property
     def known_similarity(self) -> np.ndarray:
-        """float64 [D]: `similarity`, and without measurements 0 for decisions that send nothing,
-        else 1.
+        """The similarity that privacy limits are compared with, float64 [D].
+
+        It is `similarity`. Without measurements, it is 0 for the decisions that send nothing, and 1
+        for all others.
         """
         if self.similarity:
             return np.array(self.similarity)
-        return np.array(
-            [float(decision.cuts[0] < self.exit_ends[decision.exit]) for decision in self.decisions]
-        )
+        sends = [decision.cuts[0] < self.exit_ends[decision.exit] for decision in self.decisions]
+        return np.array(sends, np.float64)
 
     def slowed(self, factors: Mapping[Tier, float]) -> CostModel:
-        """A copy with each tier's times multiplied by its factor.
+        """Make a copy for slower or faster machines.
 
-        It serves devices and controllers, which have no profile to scale.
+        Devices and controllers use it, because they have no profile to scale.
+
+        Args:
+            factors: The factor by which each of the three tiers' times is multiplied.
+
+        Returns:
+            The cost model with the multiplied compute and decoding times.
         """
         times = {
             f"{tier}_s": tuple(factors[tier] * value for value in getattr(self, f"{tier}_s"))
             for tier in TIERS
         }
-        files = self.files and self.files.slowed([factors[tier] for tier in TIERS])
+        files = self.files
+        if files is not None:
+            files = files.slowed([factors[tier] for tier in TIERS])
         return replace(self, files=files, **times)
 
     def restrict(self, decisions: Sequence[Decision]) -> CostModel:
-        """The cost model of some of the decisions, in the given order.
+        """Make the cost model of some of the decisions.
 
-        Raises InvalidDecision for a decision that it does not have.
+        Args:
+            decisions: The decisions to keep.
+
+        Returns:
+            A cost model that has only these decisions, in the given order.
+
+        Raises:
+            InvalidDecision: This cost model does not have one of them.
         """
         keep = [self.find(decision) for decision in decisions]
         owners = np.array(self.exit_path_decision)
+
         # For each exit path that stays: the new index of its decision, and its own old index.
         exit_paths = [
             (new, exit_path)
             for new, old in enumerate(keep)
             for exit_path in np.flatnonzero(owners == old).tolist()
         ]
-        per_exit_path = (*PER_EXIT_PATH[1:], "joules") if self.joules else PER_EXIT_PATH[1:]
-        columns = {
-            name: tuple([getattr(self, name)[exit_path] for _, exit_path in exit_paths])
-            for name in per_exit_path
-        }
-        columns |= {
-            name: tuple(values[index] for index in keep)
-            for name in PER_DECISION
-            if (values := getattr(self, name))
-        }
+
+        # An optional field stays empty if it is.
+        columns = {}
+        for name in (*PER_EXIT_PATH[1:], "joules"):
+            if values := getattr(self, name):
+                columns[name] = tuple([values[exit_path] for _, exit_path in exit_paths])
+        for name in PER_DECISION:
+            if values := getattr(self, name):
+                columns[name] = tuple(values[index] for index in keep)
+
         return replace(
             self,
             decisions=tuple(decisions),
@@ -557,11 +624,11 @@ def apply_escalation_rates(cost_model: CostModel, rates: EscalationRates) -> Cos
 def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
     """The valid decisions whose losses the scenario allows, and that keep its privacy limit."""
     allowance = scenario.allowance
-    candidates = (
-        *list_valid_decisions(profile, scenario.techniques),
-        *(list_cascades(profile) if allowance.agreement else ()),
-    )
+    candidates = list_valid_decisions(profile, scenario.techniques)
+    if allowance.agreement:
+        candidates += list_cascades(profile)
     valid = tuple(each for each in candidates if allowance.allows(profile, each))
+
     limit = scenario.workload.max_similarity
     if limit >= 1:
         return valid
@@ -577,55 +644,57 @@ def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decisi
 def list_valid_decisions(
     profile: Profile, techniques: Techniques = NO_TECHNIQUES
 ) -> tuple[Decision, ...]:
-    """All combinations of variant, exit and cuts 0 <= p <= q <= end, such as 67 per variant for
-    exits after 3, 5 and 7 stages.
+    """List all combinations of variant, exit and partition points 0 <= p <= q <= end.
+
+    With exits after 3, 5 and 7 stages, for example, there are 67 for each variant.
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an
     earlier exit. Codecs for images are for decisions that send the input, if the profile has them.
     Codecs for tensors do not apply to image files. A model that is only a table has the decisions
     whose stages were measured on their tiers.
     """
-    return tuple(
+    decisions: list[Decision] = []
+    for variant in profile.variants:
+        may_exit_early = techniques.early_exit and not _has_fitted_exits(profile, variant)
+        for exit in range(len(profile.exit_ends)):
+            decisions += _list_placements(profile, techniques, variant, exit, early_exit=False)
+            if may_exit_early and exit > 0:
+                decisions += _list_placements(profile, techniques, variant, exit, early_exit=True)
+    return tuple(decisions)
+
+
+def _list_placements(
+    profile: Profile, techniques: Techniques, variant: str, exit: int, *, early_exit: bool
+) -> list[Decision]:
+    """List the decisions with this variant and exit, for all partition points and codecs."""
+    end = profile.exit_ends[exit]
+    stops = profile.exit_ends[: exit + 1] if early_exit else (end,)
+    all_cuts = [(p, q) for p in range(end + 1) for q in range(p, end + 1)]
+    return [
         Decision(
             model=profile.model,
             variant=variant,
-            cuts=(p, q),
+            cuts=cuts,
             exit=exit,
-            early_exit=early,
+            early_exit=early_exit,
             codec=codec,
         )
-        for variant in profile.variants
-        for exit, end in enumerate(profile.exit_ends)
-        for early in (
-            (False, True)
-            if techniques.early_exit and exit > 0 and not _has_fitted_exits(profile, variant)
-            else (False,)
-        )
-        for p in range(end + 1)
-        for q in range(p, end + 1)
-        if all(
-            profile.variants[variant].can_run((p, q), stop)
-            for stop in (profile.exit_ends[: exit + 1] if early else (end,))
-        )
-        # Only a decision that sends something has a choice of codecs. Its last sent cut is q if it
-        # uses the cloud, else p.
-        for codec in (
-            _list_codecs(profile, variant, techniques, p, q if q < end else p)
-            if p < end
-            else ("identity",)
-        )
-    )
+        for cuts in all_cuts
+        if all(profile.variants[variant].can_run(cuts, stop) for stop in stops)
+        for codec in _list_codecs(profile, techniques, variant, cuts, end)
+    ]
 
 
 def _has_fitted_exits(profile: Profile, variant: str) -> bool:
-    """Such exits have no thresholds. They answer in cascades."""
+    """Return whether the variant's exits answer only in cascades, and so have no thresholds."""
     info = profile.variants[variant]
     return bool(info.checks) and not info.exit_taken
 
 
 def list_cascades(profile: Profile) -> tuple[Decision, ...]:
-    """Each calibrated first step, followed by the full model: in the cloud, or with any partition
-    point between device and edge.
+    """List the cascades: each calibrated first step, followed by the full model.
+
+    The full model runs in the cloud, or with any partition point between device and edge.
     """
     end = profile.num_stages
     whole = Decision(
@@ -634,27 +703,31 @@ def list_cascades(profile: Profile) -> tuple[Decision, ...]:
         cuts=(0, 0),
         exit=len(profile.exit_ends) - 1,
     )
+    all_cuts = [(0, 0), *((cut, end) for cut in range(end + 1))]
     return tuple(
         replace(whole, cuts=cuts, first=(variant, exit))
         for variant, info in profile.variants.items()
         for exit, checks in enumerate(info.checks.get("validation", ()))
         if checks
-        for cuts in ((0, 0), *((cut, end) for cut in range(end + 1)))
+        for cuts in all_cuts
     )
 
 
 def _list_codecs(
-    profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int
+    profile: Profile, techniques: Techniques, variant: str, cuts: tuple[int, int], end: int
 ) -> tuple[str, ...]:
-    """The codecs that change what is sent at these cuts, after identity."""
-    if last_cut > 0 or profile.files is None:
-        for_tensors = techniques.codecs
-    else:
-        for_tensors = ("identity",)
-    measured = profile.variants[variant].codecs
-    return for_tensors + tuple(
-        codec for codec in techniques.image_codecs if first_cut == 0 and codec in measured
-    )
+    """List identity, and the codecs that change what is sent at these partition points."""
+    p, q = cuts
+    if p >= end:  # nothing is sent
+        return ("identity",)
+
+    last_sent_cut = q if q < end else p
+    sends_tensors = last_sent_cut > 0 or profile.files is None
+    codecs = techniques.codecs if sends_tensors else ("identity",)
+    if p == 0:
+        measured = profile.variants[variant].codecs
+        codecs += tuple(codec for codec in techniques.image_codecs if codec in measured)
+    return codecs
 
 
 def build_cost_model(
@@ -663,11 +736,19 @@ def build_cost_model(
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
 ) -> CostModel:
-    """The cost model of `decisions` (default: `list_allowed_decisions`), from the profile's
-    measurements.
+    """Build a cost model from the profile's measurements.
 
-    Raises InvalidProfile if the profile is of another model or lacks a measurement that the
-    scenario needs, and InvalidDecision for a decision that the profiled model cannot execute.
+    Args:
+        profile: The measurements of the model.
+        scenario: The objective, the links and the allowed techniques.
+        decisions: The decisions, by default those from `list_allowed_decisions`.
+        split: The split of the data set whose accuracies count.
+
+    Raises:
+        InvalidProfile: The profile is of another model, or lacks a measurement that the scenario
+            needs.
+        InvalidConfig: The scenario has an energy budget, but the profile has measured energies.
+        InvalidDecision: The profiled model cannot execute one of the decisions.
     """
     if profile.model != scenario.model:
         raise InvalidProfile(
@@ -686,30 +767,13 @@ def build_cost_model(
     for decision in chosen:
         _check_decision(profile, decision)
 
-    # Each row has the values of PER_EXIT_PATH in that order, and each column becomes a field of the
-    # cost model.
-    target = scenario.lossy.agreement or DEFAULT_AGREEMENT
-    exit_paths = [
-        (index, *path)
-        for index, decision in enumerate(chosen)
-        for path in list_exit_paths(profile, decision, split, target)
-    ]
-    columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
-    per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, columns, strict=True))
-    if profile.evidence and split == "validation":
-        # Measured accuracies of a few hundred examples would rank the choices by chance, and some
-        # above the full model.
-        accuracy = profile.variants[profile.full_variant].accuracy[split][-1]
-        of_decisions = [
-            1.0 if each.first is not None else estimate_agreement(profile, each) for each in chosen
-        ]
-        agreements = [of_decisions[owner] for owner in per_exit_path["exit_path_decision"]]
-        errors = zip(per_exit_path["expected_error"], agreements, strict=True)
-        per_exit_path["expected_error"] = tuple(
-            error if agreement is None else 1 - accuracy * agreement for error, agreement in errors
-        )
+    per_exit_path = _tabulate_exit_paths(profile, scenario, chosen, split)
+    loss_levels: tuple[LossLevel, ...] = ()
+    if scenario.allowance.has_degradation:
+        loss_levels = tuple(scenario.allowance.classify(profile, each) for each in chosen)
 
     topology = scenario.topology
+    radio_tail_s = topology.radio_power.radio_states.tail_s
     job = build_training_job(scenario, profile)
     return CostModel(
         model=profile.model,
@@ -718,9 +782,7 @@ def build_cost_model(
         speeds=profile.speeds,
         reference_s=tuple(_find_reference_times(profile).items()),
         exit_ends=profile.exit_ends,
-        loss_levels=tuple(scenario.allowance.classify(profile, each) for each in chosen)
-        if scenario.allowance.has_degradation
-        else (),
+        loss_levels=loss_levels,
         decisions=chosen,
         **per_exit_path,
         split=split,
@@ -743,8 +805,7 @@ def build_cost_model(
             compute_link_range(scenario, profile.wan, "wan"),
         ),
         shortest_gap_s=compute_shortest_gap_s(scenario),
-        heartbeats_keep_radio_awake=topology.telemetry_period_s
-        <= topology.radio_power.radio_states.tail_s,
+        heartbeats_keep_radio_awake=topology.telemetry_period_s <= radio_tail_s,
         joules=_list_joules(
             profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]
         ),
@@ -752,21 +813,66 @@ def build_cost_model(
     )
 
 
+def _tabulate_exit_paths(
+    profile: Profile, scenario: Scenario, decisions: Sequence[Decision], split: str
+) -> dict[str, Any]:
+    """Compute the fields PER_EXIT_PATH of a cost model, by name."""
+    # Each row has the values of PER_EXIT_PATH in that order, and each column becomes a field.
+    target = scenario.lossy.agreement or DEFAULT_AGREEMENT
+    rows = [
+        (index, *path)
+        for index, decision in enumerate(decisions)
+        for path in list_exit_paths(profile, decision, split, target)
+    ]
+    columns = zip(*rows, strict=True) if rows else [()] * len(PER_EXIT_PATH)
+    fields = dict(zip(PER_EXIT_PATH, columns, strict=True))
+
+    if profile.evidence and split == "validation":
+        fields["expected_error"] = _estimate_errors_from_agreement(
+            profile, decisions, fields["exit_path_decision"], fields["expected_error"]
+        )
+    return fields
+
+
+def _estimate_errors_from_agreement(
+    profile: Profile,
+    decisions: Sequence[Decision],
+    owners: Sequence[int],
+    measured_errors: Sequence[float],
+) -> tuple[float, ...]:
+    """Estimate each exit path's validation error from its agreement with the full model.
+
+    Measured accuracies of a few hundred examples would rank the choices by chance, and some above
+    the full model. The measured error stays where the agreement is unknown. `owners` has the index
+    of each exit path's decision.
+    """
+    accuracy = profile.variants[profile.full_variant].accuracy["validation"][-1]
+    agreements = [
+        1.0 if each.first is not None else estimate_agreement(profile, each) for each in decisions
+    ]
+
+    errors = []
+    for owner, measured in zip(owners, measured_errors, strict=True):
+        agreement = agreements[owner]
+        errors.append(measured if agreement is None else 1 - accuracy * agreement)
+    return tuple(errors)
+
+
 def list_slowdowns(speed: Speed, variant: str, exit_ends: Sequence[int]) -> np.ndarray:
-    """float64 [stages + exits]: the slowdown of each stage, and then of each head."""
+    """List the slowdown of each stage, and then of each head, float64 [stages + exits]."""
     stages = speed.list_stage_slowdowns(variant, exit_ends[-1])
     return np.array(stages + [stages[end - 1] for end in exit_ends])
 
 
 def _find_reference_times(profile: Profile) -> dict[str, tuple[float, ...]]:
+    """Divide each variant's times on the device by its slowdowns, if the profile has those."""
     if profile.speeds is None:
         return {}
     reference_s = {}
     for name, info in profile.variants.items():
         times_s = info.stage_s["device"] + info.head_s["device"]
-        reference_s[name] = tuple(
-            (times_s / list_slowdowns(profile.speeds[0], name, profile.exit_ends)).tolist()
-        )
+        slowdowns = list_slowdowns(profile.speeds[0], name, profile.exit_ends)
+        reference_s[name] = tuple((times_s / slowdowns).tolist())
     return reference_s
 
 
@@ -780,7 +886,7 @@ def _find_tier_cores(profile: Profile, scenario: Scenario) -> tuple[Cores, Cores
 def _list_joules(
     profile: Profile, decisions: Sequence[Decision], owners: Sequence[int], exits: Sequence[int]
 ) -> tuple[float, ...]:
-    """[V] energy from the profile's table; empty if it has none."""
+    """List each exit path's energy from the profile's table. It is empty without one."""
     if not any(info.has_energy for info in profile.variants.values()):
         return ()
     chosen = [(decisions[owner], exit) for owner, exit in zip(owners, exits, strict=True)]
@@ -813,6 +919,7 @@ def _build_file_inputs(profile: Profile, split: str) -> FileInputs | None:
 
 
 def _check_decision(profile: Profile, decision: Decision) -> None:
+    """Raise InvalidDecision unless the profiled model can execute the decision."""
     variant = profile.variants.get(decision.variant)
     if decision.model != profile.model or variant is None:
         raise InvalidDecision(
@@ -840,6 +947,7 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
 
 
 def _check_profile(profile: Profile, split: str) -> None:
+    """Raise InvalidProfile unless each variant has all the measurements for a cost model."""
     stages = profile.num_stages
     exits = len(profile.exit_ends)
     for name, variant in profile.variants.items():
@@ -849,7 +957,7 @@ def _check_profile(profile: Profile, split: str) -> None:
                 f" {sorted(variant.accuracy)}"
             )
 
-        # Pairs of a length and the expected length. A table may have no stage times for a tier.
+        # Pairs of a length and the expected length.
         sizes = [
             (len(variant.cut_bytes), stages + 1),
             (len(variant.leakage), stages + 1),
@@ -857,10 +965,9 @@ def _check_profile(profile: Profile, split: str) -> None:
         ]
         for tier in TIERS:
             measured = len(variant.stage_s.get(tier, ()))
-            sizes += [
-                (measured, 0 if profile.table and not measured else stages),
-                (len(variant.head_s.get(tier, ())), exits),
-            ]
+            if measured or not profile.table:  # a table may have no stage times for a tier
+                sizes.append((measured, stages))
+            sizes.append((len(variant.head_s.get(tier, ())), exits))
 
         if any(got != expected for got, expected in sizes):
             raise InvalidProfile(

@@ -1,9 +1,10 @@
-"""Enforces the owner's rules in episodes: a forbidden decision is replaced by its twin, the nearest
-allowed action.
+"""Enforces the owner's rules in episodes.
+
+A forbidden decision is replaced by its twin, the nearest allowed action.
 
 The rules are a request's limits on privacy and on losses, and the contract of graceful degradation
-(`Predictor.find_allowed`). An unreachable tier breaks no rule, so the device gets such a decision,
-and fails over.
+(rules 2 to 4 in action_mask.py). An unreachable tier breaks none of them, so the device gets such a
+decision, and fails over.
 
 The twin does not depend on any cost. So a policy cannot have a heuristic decide for it by choosing
 forbidden decisions.
@@ -36,9 +37,10 @@ class OwnerRules:
 
     Use one instance per thread, because the predictor reuses its buffers.
 
-    `actions`: the K actions. They are the twins, and degradation is necessary if none of the more
-    accurate ones suffices.
-    `choices`: the D decisions, which include the actions; by default only those.
+    Args:
+        actions: The K actions. They are the twins, and degradation is necessary if none of the more
+            accurate ones suffices.
+        choices: The D decisions, which include the actions. By default they are only those.
     """
 
     def __init__(self, actions: CostModel, choices: CostModel | None = None) -> None:
@@ -52,30 +54,39 @@ class OwnerRules:
         self._degradation = np.where(
             self._loss_levels == LossLevel.DEGRADED, choices.mean("expected_error"), NOT_DEGRADED
         )
-        """[D] the expected error of each degraded decision."""
+        """[D] the expected error of each degraded decision, and NOT_DEGRADED for the others."""
         self._ranks = self._rank_twins()
 
     def enforce(
         self, raw: RawState, chosen: NDArray[np.int64], mask: BoolArray | None = None
     ) -> NDArray[np.int64]:
-        """The decisions to carry out for N requests, as indices [N] like `chosen`.
+        """Replace each forbidden decision by its twin.
 
-        `mask`: bool [N, D], decisions that are known to be allowed. It only saves time.
         If no action is allowed, the decision stays, and the device refuses it.
+
+        Args:
+            raw: The observations of N requests.
+            chosen: The index of each request's decision, [N].
+            mask: Decisions that are known to be allowed, bool [N, D]. It only saves time.
+
+        Returns:
+            The indices of the decisions to carry out, [N].
         """
         exceeds_limit = self._find_beyond_limits(raw, chosen)
-        is_suspect = exceeds_limit | (self._degradation[chosen] > NOT_DEGRADED)
+        degradation = self._degradation[chosen]
+        is_suspect = exceeds_limit | (degradation > NOT_DEGRADED)
         if mask is not None:
             is_suspect &= ~mask[np.arange(len(chosen)), chosen]
         if not is_suspect.any():
             return chosen
 
         allowed = self._predictor.find_allowed(raw)
-        most_degradation = np.where(allowed, self._degradation[self._actions], NOT_DEGRADED).max(
-            axis=1
-        )
-        is_forbidden = is_suspect & (exceeds_limit | (self._degradation[chosen] > most_degradation))
-        twins = self._actions[np.where(allowed, self._ranks[chosen], np.inf).argmin(axis=1)]
+        allowed_degradation = np.where(allowed, self._degradation[self._actions], NOT_DEGRADED)
+        is_needlessly_degraded = degradation > allowed_degradation.max(axis=1)
+        is_forbidden = is_suspect & (exceeds_limit | is_needlessly_degraded)
+
+        nearest = np.where(allowed, self._ranks[chosen], np.inf).argmin(axis=1)
+        twins = self._actions[nearest]
         return np.where(is_forbidden & allowed.any(axis=1), twins, chosen)
 
     def enforce_one(self, observation: Observation, decision: Decision) -> Decision:
@@ -83,13 +94,12 @@ class OwnerRules:
 
         Raises InvalidDecision unless it is one of the choices.
         """
-        (index,) = self.enforce(
-            RawState.from_observation(observation), np.array([self.choices.find(decision)])
-        )
+        raw = RawState.from_observation(observation)
+        (index,) = self.enforce(raw, np.array([self.choices.find(decision)]))
         return replace(self.choices.decisions[index], tau=decision.tau, route=decision.route)
 
     def _find_beyond_limits(self, raw: RawState, chosen: NDArray[np.int64]) -> BoolArray:
-        """bool [N]: whether the decision reveals or loses more than its request accepts."""
+        """Find the decisions that reveal or lose more than their requests accept, bool [N]."""
         is_beyond = np.zeros(len(chosen), np.bool_)
         if raw.max_similarity is not None:
             is_beyond |= self.choices.known_similarity[chosen] > raw.max_similarity
@@ -98,7 +108,7 @@ class OwnerRules:
         return is_beyond
 
     def _rank_twins(self) -> NDArray[np.int64]:
-        """[D, K] the rank of each action as the twin of each decision, 0 for the nearest.
+        """Rank each action as the twin of each decision, [D, K]. The nearest has rank 0.
 
         A twin is no more degraded if possible. It then has the nearest partition points, the fewest
         other techniques, and the nearest error.
@@ -117,23 +127,23 @@ class OwnerRules:
         cut_distance = np.abs(cuts[self._actions] - cuts[:, None]).sum(axis=2)
         num_changes = (techniques[self._actions] != techniques[:, None]).sum(axis=2)
         error_distance = np.abs(errors[self._actions] - errors[:, None])
-        return np.lexsort((error_distance, num_changes, cut_distance, is_more_degraded)).argsort(
-            axis=1
-        )
+
+        # The last key counts most.
+        order = np.lexsort((error_distance, num_changes, cut_distance, is_more_degraded))
+        return order.argsort(axis=1)
 
 
 def build_owner_rules(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
 ) -> OwnerRules:
-    """The rules on the scenario's action set, for a policy that chooses among `decisions`; by
-    default among all allowed ones.
+    """Build the rules on the scenario's action set, for a policy that chooses among `decisions`.
 
-    `choices` of the result begins with `decisions`. Errors as for `build_cost_model`.
+    By default, the policy chooses among all allowed decisions. `choices` of the result begins with
+    `decisions`. Raises like `build_cost_model`.
     """
     actions = build_action_set_costs(scenario, profile)
-    choices = (
-        None
-        if decisions is None
-        else (*decisions, *(each for each in actions.decisions if each not in decisions))
-    )
+    choices = None
+    if decisions is not None:
+        other_actions = [each for each in actions.decisions if each not in decisions]
+        choices = (*decisions, *other_actions)
     return OwnerRules(actions, build_cost_model(profile, scenario, choices))

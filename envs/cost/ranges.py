@@ -1,7 +1,7 @@
 """The range of link rates, delays and request rates that a policy meets in its training.
 
 The trained policy's cost model stores this range. A device that finds itself far outside of it
-calls that drift, and lets a rule decide in place of the network (drlctl/policy/drift.py). This
+calls that drift, and lets a heuristic decide in place of the network (drlctl/policy/drift.py). This
 module only computes the range from the scenario. The share `training.varied_share` of the episodes
 is varied: it has other links and loads than the scenario's, which widens the range.
 """
@@ -19,12 +19,16 @@ from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.transport.link_rates import draw_trace
 
-RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
-"""Limits of varied episodes (envs/simulation/variation.py), relative to the scenario: rates are up
-to RATE_FACTOR times lower or higher, delays are up to DELAY_FACTOR times shorter, and there are up
-to HEAVIER times as many requests.
-"""
-LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
+# The limits of varied episodes (envs/simulation/variation.py).
+RATE_FACTOR = 16.0
+"""Link rates are up to this many times lower or higher than the scenario's."""
+DELAY_FACTOR = 16.0
+"""Delays are up to this many times shorter than the scenario's."""
+HEAVIER = 2.0
+"""There are up to this many times as many requests as in the scenario."""
+LEAST_DELAY_S = 1e-4
+LONGEST_DELAY_S = 5.0
+
 _RATE_SEEDS = range(4)
 """Seeds of the traces whose samples stand for a varying rate."""
 
@@ -71,7 +75,8 @@ def compute_delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, flo
     LONGEST_DELAY_S. A longer `delay_s` is kept.
     """
     shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
-    return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
+    longest_s = min(deadline_s / 2, LONGEST_DELAY_S)
+    return shortest_s, max(longest_s, delay_s, shortest_s)
 
 
 def compute_median_rate(config: LinkConfig, measured: LinkProfile, link: str) -> float:

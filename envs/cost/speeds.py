@@ -43,11 +43,13 @@ def read_reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[T
     """
     speeds = {}
     for node in nodes:
-        if node.speeds:
-            speed = node.speeds.get(version) or replace(
-                next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0, absent=()
-            )
-            speeds[node.tier] = TierSpeed(speed, node.cores)
+        if not node.speeds:
+            continue
+        speed = node.speeds.get(version)
+        if speed is None:
+            other = next(iter(node.speeds.values()))
+            speed = replace(other, stage_percents=(), parts_factor=1.0, absent=())
+        speeds[node.tier] = TierSpeed(speed, node.cores)
     return speeds
 
 
@@ -72,14 +74,15 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     before = speeds[tier]
     now = speeds[tier] = reported.speed
     slowed = profile.scale_times({tier: now.decoding / before.decoding})
+
     variants = {}
     for name, info in profile.variants.items():
-        # [stages + exits]: the stages, then the heads. The `+` below joins two tuples in that
-        # order.
-        factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(
-            before, name, profile.exit_ends
-        )
-        times_s = tuple((factors * (info.stage_s[tier] + info.head_s[tier])).tolist())
+        # These all have the stages, and then the heads.
+        old_slowdowns = list_slowdowns(before, name, profile.exit_ends)
+        new_slowdowns = list_slowdowns(now, name, profile.exit_ends)
+        old_times_s = (*info.stage_s[tier], *info.head_s[tier])
+        times_s = tuple((new_slowdowns / old_slowdowns * old_times_s).tolist())
+
         stage_s = {**info.stage_s, tier: times_s[: profile.num_stages]}
         head_s = {**info.head_s, tier: times_s[profile.num_stages :]}
         variants[name] = replace(slowed.variants[name], stage_s=stage_s, head_s=head_s)
@@ -109,49 +112,46 @@ def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostM
         return cost_model
     before = dict(zip(TIERS, cost_model.speeds, strict=True))
     now = before | {tier: reported.speed for tier, reported in speeds.items()}
-    return replace(
-        cost_model,
-        **{f"{tier}_s": _fit_times(cost_model, tier, before[tier], now[tier]) for tier in speeds},
-        files=cost_model.files
-        and cost_model.files.slowed([now[tier].decoding / before[tier].decoding for tier in TIERS]),
-        speeds=tuple(now.values()),
-        tier_cores=tuple(
-            speeds[tier].cores if tier in speeds else cost_model.cores(tier) for tier in TIERS
-        ),
+    times = {f"{tier}_s": _fit_times(cost_model, tier, before[tier], now[tier]) for tier in speeds}
+
+    files = cost_model.files
+    if files is not None:
+        files = files.slowed([now[tier].decoding / before[tier].decoding for tier in TIERS])
+
+    cores = tuple(
+        speeds[tier].cores if tier in speeds else cost_model.cores(tier) for tier in TIERS
     )
+    return replace(cost_model, **times, files=files, speeds=tuple(now.values()), tier_cores=cores)
 
 
 def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple[float, ...]:
-    """[V] a tier's times at its new speed.
+    """Compute a tier's time for each of the V exit paths at its new speed.
 
     A tier without stages only encodes an image, so it follows the speed of decoding.
     """
+    # `bounds` is [4, V]: 0, the cuts p and q, and the end. Tier i runs the stages from row i to row
+    # i + 1, and none past the end.
+    ends = model.exit_path_ends
+    bounds = np.minimum([np.zeros_like(ends), *model.exit_path_cuts, ends], ends)
     index = TIERS.index(tier)
-    decoding = now.decoding / before.decoding
-    # [4, V] for the V exit paths: 0, the cuts p and q, and the end. Tier i runs the stages from row
-    # i to row i + 1, and none past the end.
-    bounds = np.minimum(
-        [0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends],
-        model.exit_path_ends,
-    )
     starts, stops = bounds[index : index + 2]
-    factors = np.where(
-        starts < stops,
-        _average_slowdowns(model, now, starts, stops)
-        / _average_slowdowns(model, before, starts, stops),
-        decoding,
-    )
+
+    decoding = now.decoding / before.decoding
+    new_slowdowns = _average_slowdowns(model, now, starts, stops)
+    old_slowdowns = _average_slowdowns(model, before, starts, stops)
+    factors = np.where(starts < stops, new_slowdowns / old_slowdowns, decoding)
+
     # The part of the tier's time that decodes the image file.
     decoding_s = model.decoding_s[f"{tier}_s"]
     computing_s = np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
 
     # An escalation includes the time of its first step, which has another variant.
     escalations = np.array(model.escalations, int)
-    computing_s[escalations] = np.maximum(
-        0.0, computing_s[escalations] - computing_s[escalations - 1]
-    )
+    first_steps = escalations - 1
+    computing_s[escalations] = np.maximum(0.0, computing_s[escalations] - computing_s[first_steps])
     computing_s *= factors
-    computing_s[escalations] += computing_s[escalations - 1]
+    computing_s[escalations] += computing_s[first_steps]
+
     times_s = decoding * decoding_s + computing_s
     return tuple(times_s.tolist())
 
@@ -159,8 +159,9 @@ def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple
 def _average_slowdowns(
     model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray
 ) -> np.ndarray:
-    """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads
-    that it runs after them.
+    """Compute the mean slowdown of what a tier runs on each exit path, float64 [V].
+
+    That is the stages [start, stop), and the heads that it runs after them.
     """
     decisions = model.exit_path_steps
     variants = np.array([decision.variant for decision in decisions])
@@ -174,23 +175,22 @@ def _average_slowdowns(
 
     # With early exit a request runs every head that it passes, and otherwise only that of its own
     # exit.
-    is_run[:, num_stages:] &= is_early[:, None] | (
-        exits[:, None] == np.arange(len(model.exit_ends))
-    )
+    is_own_exit = exits[:, None] == np.arange(len(model.exit_ends))
+    is_run[:, num_stages:] &= is_early[:, None] | is_own_exit
+
     is_part = is_early | (stops - starts < num_stages)
     slowdowns = np.empty(len(decisions))
     for variant in set(variants.tolist()):
         has_variant = variants == variant
         slowdowns[has_variant] = speed.get_slowdown(variant)
+
         # Where the reference times are known, a mean weighted by them replaces the slowdown of the
         # whole variant.
         weights_s = is_run * dict(model.reference_s).get(variant, 0.0)
         is_known = weights_s.any(axis=1) & has_variant
-        slowdowns[is_known] = (
-            weights_s[is_known]
-            @ list_slowdowns(speed, variant, model.exit_ends)
-            / weights_s[is_known].sum(axis=1)
-        )
+        known_s = weights_s[is_known]
+        weighted_s = known_s @ list_slowdowns(speed, variant, model.exit_ends)
+        slowdowns[is_known] = weighted_s / known_s.sum(axis=1)
 
         # A backend computes only the whole model, so parts of it have a further slowdown.
         slowdowns[has_variant & is_part] *= speed.find_parts_factor(variant, is_whole=False)

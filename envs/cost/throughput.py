@@ -23,11 +23,12 @@ class Occupancy:
         }
 
     def find_load_s(self, tier: Tier, state: Inputs) -> FloatArray:
-        """The time by which a tier's backlog grows."""
+        """Return the time by which each decision lengthens a tier's backlog."""
         return self._loads_s[tier] * state[f"{tier}_time"]
 
     def find_bottleneck_s(self, state: Inputs, link_s: FloatArray) -> FloatArray:
-        """The time on the slowest resource. `link_s`: that on the slower link."""
+        """Return the time on the slowest resource, given the time on the slower link."""
+        bottleneck_s = link_s
         for tier in TIERS:
-            link_s = np.maximum(link_s, self.find_load_s(tier, state))
-        return link_s
+            bottleneck_s = np.maximum(bottleneck_s, self.find_load_s(tier, state))
+        return bottleneck_s

@@ -21,7 +21,7 @@ from drlctl.runtime.training.profile.job_profile import hash_job
 
 
 class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
-    """Constants of a training job, and the taus (local steps per round) that a policy can choose."""
+    """Constants of a training job, and the taus (local steps per round) to choose from."""
 
     taus: tuple[int, ...]
     """The choices in rising order: tau action t chooses taus[t]."""
@@ -35,12 +35,8 @@ class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
     """Loss before the first round. Features have losses relative to it."""
 
     def __post_init__(self) -> None:
-        if (
-            not self.taus
-            or list(self.taus) != sorted(set(self.taus))
-            or self.taus[0] < 1
-            or self.tau not in self.taus
-        ):
+        is_rising = list(self.taus) == sorted(set(self.taus))
+        if not self.taus or not is_rising or self.taus[0] < 1 or self.tau not in self.taus:
             raise InvalidProfile(
                 f"a job's taus must rise from at least 1 and contain its first tau, got {self.taus}"
                 f" and {self.tau}"
@@ -65,15 +61,13 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     """The durations of one client's rounds, and the convergence of all clients together."""
 
     step_s: float
-    """Duration of a local step on the device without requests, with the device's emulated slowdown.
-    """
+    """Duration of a local step on the device, with its emulated slowdown and without requests."""
     up_bytes: float
     """Size of the device's update on the wire."""
     down_bytes: float
     """Size of the global weights on the wire."""
     aggregation_s: float
-    """Time from the arrival of a round's last update at the edge until the next weights leave it.
-    """
+    """Time from a round's last update arriving at the edge until the next weights leave it."""
     num_clients: int
     learning_rate: float
     tau: int

@@ -1,5 +1,6 @@
-"""Features of the training job beside the requests: further state features, and one candidate for
-each tau.
+"""Features of the training job that runs beside the requests.
+
+The job adds fields to the state, and one candidate for each tau (local steps per round).
 
 The agent chooses a tau when a round has begun, and again when its last choice is a second old. A
 tau is then due. At other requests the mask allows only the tau of the first round, and the action
@@ -62,14 +63,17 @@ class JobEncoder:
     def encode(
         self, raw: RawState
     ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
-        """The features of N states: JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the
-        mask [N, taus].
+        """Compute the job's features in N states.
 
         States without a job count as before its first round.
+
+        Returns:
+            JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the mask [N, taus].
         """
         num = raw.matrix.shape[1]
         job = raw.job if raw.job is not None else self._make_initial_job(num)
-        mask = np.repeat(job[JOB_ROW["tau_due"]][:, None] > 0, len(self._traits.taus), axis=1)
+        is_due = job[JOB_ROW["tau_due"]] > 0
+        mask = np.repeat(is_due[:, None], len(self._traits.taus), axis=1)
         mask[:, self._traits.default_row] = True
         return self._encode_state(job), self._encode_taus(job, raw), mask
 
@@ -80,8 +84,10 @@ class JobEncoder:
         return job
 
     def _encode_state(self, job: Array) -> npt.NDArray[np.float32]:
+        """Compute JOB_FIELDS in their order, [N, fields]."""
         row = {name: job[index] for name, index in JOB_ROW.items()}
         loss = np.maximum(row["loss"], MIN_LOSS)
+        loss_before = np.maximum(row["loss"] + row["loss_drop"], MIN_LOSS)
         fields = [
             np.log1p(row["num_rounds"]) / 2,
             np.log(row["tau"]) / 2,
@@ -89,7 +95,7 @@ class JobEncoder:
             np.log1p(row["since_s"] / self._deadline_s) / 2,
             np.log1p(row["last_round_s"] / self._deadline_s) / 2,
             np.log(loss / self._traits.initial_loss) / 2,
-            4 * row["loss_drop"] / np.maximum(row["loss"] + row["loss_drop"], MIN_LOSS),
+            4 * row["loss_drop"] / loss_before,
             row["drift"],
             np.minimum(row["outstanding_bytes"] / self._traits.up_bytes, 1.0),
             row["tau_due"],
@@ -97,6 +103,7 @@ class JobEncoder:
         return np.clip(np.stack(fields, axis=1), -BOUND, BOUND).astype(np.float32)
 
     def _encode_taus(self, job: Array, raw: RawState) -> npt.NDArray[np.float32]:
+        """Compute TAU_FIELDS, [N, taus, fields]."""
         num = raw.matrix.shape[1]
         num_taus = len(self._traits.taus)
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)

@@ -1,16 +1,17 @@
 """Views: the features of an observation that an agent gets.
 
-By default all, or some by name, or those that a class of the user computes.
+An agent gets all features by default. It can also get some of them by name, or those that a class
+of your own computes.
 
-A class of your own gets the cost model, has a Gymnasium `space`, and is called with N observations:
+Such a class gets the cost model, has a Gymnasium `space`, and is called with N observations:
 
     class LinksOnly:
         def __init__(self, cost_model):
             self.space = spaces.Box(0, np.inf, (2,))
 
         def __call__(self, raw, features):  # RawState and Features
-            return np.stack([raw.uplink_rate_bytes_per_s, raw.deadline_s],
-            axis=1).astype(np.float32)
+            columns = [raw.uplink_rate_bytes_per_s, raw.deadline_s]
+            return np.stack(columns, axis=1).astype(np.float32)
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder, Features, list_state_fields
-from drlctl.envs.features.field import BOUND
+from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 
@@ -59,30 +60,30 @@ class AllFeatures:
 
 
 class FlatFeatures:
-    """Features as one vector: those of the state, and then those of one candidate after the other."""
+    """Features as one vector: those of the state, and then those of each candidate in turn.
+
+    Args:
+        cost_model: The action set.
+        names: The features to use, by default all.
+
+    Raises:
+        InvalidInput: A feature of that name does not exist.
+    """
 
     def __init__(self, cost_model: CostModel, names: Sequence[str] = ()) -> None:
-        """`names`: the features to use, by default all.
-
-        Raises InvalidInput for a name that does not exist.
-        """
-        of_state = [field.name for field in list_state_fields(cost_model)]
-        of_candidate = [field.name for field in CANDIDATE_FIELDS]
+        state_fields = list_state_fields(cost_model)
+        known = tuple(field.name for field in (*state_fields, *CANDIDATE_FIELDS))
         for name in names:
-            if name not in (*of_state, *of_candidate):
-                raise InvalidInput(
-                    describe_unknown_name("feature", name, (*of_state, *of_candidate))
-                )
-        self._state = [index for index, name in enumerate(of_state) if not names or name in names]
-        self._candidate = [
-            index for index, name in enumerate(of_candidate) if not names or name in names
-        ]
-        size = len(self._state) + cost_model.num_decisions * len(self._candidate)
-        self.space = spaces.Box(-BOUND, BOUND, (size,), dtype=np.float32)
-        candidate_fields = [CANDIDATE_FIELDS[index] for index in self._candidate]
-        fields = [
-            list_state_fields(cost_model)[index] for index in self._state
-        ] + candidate_fields * cost_model.num_decisions
+            if name not in known:
+                raise InvalidInput(describe_unknown_name("feature", name, known))
+
+        chosen = names or known
+        self._state = _find_indices(state_fields, chosen)
+        self._candidate = _find_indices(CANDIDATE_FIELDS, chosen)
+
+        fields = [state_fields[index] for index in self._state]
+        fields += [CANDIDATE_FIELDS[index] for index in self._candidate] * cost_model.num_decisions
+        self.space = spaces.Box(-BOUND, BOUND, (len(fields),), dtype=np.float32)
         low, high = np.array([(field.low, field.high) for field in fields], np.float32).T
         self.exact_space = spaces.Box(low, high)
         """The range of each feature.
@@ -94,6 +95,10 @@ class FlatFeatures:
         """The chosen features of N observations, float32 [N, size]."""
         candidates = features.candidates[:, :, self._candidate].reshape(len(features.state), -1)
         return np.concatenate((features.state[:, self._state], candidates), axis=1)
+
+
+def _find_indices(fields: Sequence[Field], names: Sequence[str]) -> list[int]:
+    return [index for index, field in enumerate(fields) if field.name in names]
 
 
 def make_view(cost_model: CostModel, choice: ViewChoice) -> View:
