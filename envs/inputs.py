@@ -69,8 +69,9 @@ class InputsConfig(Config, kw_only=True):
     web proxies' traces.
     """
     frames_per_image: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
-    """Mean number of consecutive requests with the same image (geometric), like a camera in front
-    of a still scene.
+    """Mean number of consecutive requests with the same image.
+
+    The number is geometrically distributed. It mimics a camera in front of a still scene.
     """
     perturbation: PerturbationName = "none"
     """Synthetic perturbation of images, for inputs that are similar but not identical."""
@@ -100,14 +101,15 @@ def draw_examples(
     if config.zipf_exponent is None:
         examples = rng.integers(num_examples, size=num_requests)
     else:
-        examples = rng.permutation(num_examples)[
-            _draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)
-        ]
+        by_rank = rng.permutation(num_examples)
+        examples = by_rank[_draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
+
     if config.frames_per_image > 1:
         new = rng.random(num_requests) < 1 / config.frames_per_image
         # Each request takes the image of the latest request that is `new`, or else that of the
         # first.
-        examples = examples[np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))]
+        latest_new = np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))
+        examples = examples[latest_new]
     return examples
 
 
@@ -121,11 +123,8 @@ def draw_perturbed(config: InputsConfig, seed: int, num_requests: int) -> np.nda
 
 def perturb_image(config: InputsConfig, seed: int, index: int, image: np.ndarray) -> np.ndarray:
     """Perturb the image of request `index`. Raises InvalidTensor unless it is uint8 [..., H, W]."""
-    return perturb(
-        config.perturbation,
-        image,
-        np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]),
-    )
+    rng = np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index])
+    return perturb(config.perturbation, image, rng)
 
 
 def _draw_zipf_ranks(

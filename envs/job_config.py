@@ -63,8 +63,9 @@ class JobConfig(Config, kw_only=True):
 
 
 def check_beside(job: JobConfig, fit: FitJob) -> None:
-    """Raise ValueError for a job that cannot train beside requests, or that the convergence model
-    does not cover.
+    """Check that a job can train beside requests, and that the convergence model covers it.
+
+    Raises ValueError otherwise.
     """
     require(
         fit.architecture == "federated",
@@ -92,8 +93,9 @@ def check_beside(job: JobConfig, fit: FitJob) -> None:
 
 
 def make_endless(fit: FitJob) -> FitJob:
-    """The job as it runs beside requests: without an end, without saved weights, and with decided
-    taus.
+    """Return the job as it runs beside requests.
+
+    It has no end, saves no weights, and its taus are decided by the policy.
     """
     rule = replace(fit.tau, rule="decided")
     return replace(fit, rounds=ENDLESS, target_accuracy=None, folder="", tau=rule)

@@ -36,13 +36,13 @@ RENAMED_KEYS = {
 
 
 class LossyConfig(Config, kw_only=True):
-    """By default, your own model is exact, and the built-in models use their techniques at any
-    time.
-    """
+    """By default, your own model is exact, and built-in models use their techniques at any time."""
 
     always: tuple[str, ...] = ()
-    """Techniques that the policy may use at any time: variants such as `int8-160`, `exits`,
-    `confident-exits`, codecs such as `webp30` or `fp16-codec`, or `all`.
+    """Techniques that the policy may use at any time.
+
+    They are variants such as `int8-160`, `exits`, `confident-exits`, codecs such as `webp30` or
+    `fp16-codec`, or `all`.
     """
     under_pressure: tuple[str, ...] | None = None
     """Techniques for graceful degradation, when nothing better meets the SLO or the budgets.
@@ -52,11 +52,13 @@ class LossyConfig(Config, kw_only=True):
     agreement: Annotated[float, msgspec.Meta(ge=0.5, lt=1)] | None = None
     """Target share of predictions that equal the full model's, such as 0.99.
 
-    A classifier then gets cascades that aim at it, and `always`
-    allows nothing below it. Without either list, it allows all techniques at any time.
+    A classifier then gets cascades that aim at it, and `always` allows nothing below it. Without
+    either list, it allows all techniques at any time.
     """
     max_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """Largest share of a device's responses in `goals.period_s` that `under_pressure` may affect.
+    """Largest share of a device's responses in `goals.period_s` that may be degraded.
+
+    It limits the techniques of `under_pressure`.
     """
 
     def __post_init__(self) -> None:
@@ -78,12 +80,14 @@ class LossyConfig(Config, kw_only=True):
         if self.agreement and not always and self.under_pressure is None:
             always = (ALL_TECHNIQUES,)
 
+        under_pressure = self.under_pressure or ()
         degrades = None
         if self.under_pressure is not None or self.agreement:
-            degrades = ALL_TECHNIQUES in (self.under_pressure or ())
+            degrades = ALL_TECHNIQUES in under_pressure
+
         return Allowance(
             degrades=degrades,
-            degrading=() if degrades else self.under_pressure or (),
+            degrading=() if degrades else under_pressure,
             techniques=() if self.agreement else always,
             confident_exits=CONFIDENT_EXITS in always and not self.agreement,
             targeted=always if self.agreement else (),
@@ -91,9 +95,7 @@ class LossyConfig(Config, kw_only=True):
         )
 
     def check_techniques(self, variants: Iterable[str]) -> None:
-        """Raise InvalidConfig for a name that is neither a technique of drlctl nor one of these
-        variants.
-        """
+        """Raise InvalidConfig for a name that is no technique of drlctl, nor one of `variants`."""
         known = {
             ALL_TECHNIQUES,
             EXITS,
@@ -123,16 +125,36 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
     tables = {
         name: dict(table) if isinstance(table, dict) else table for name, table in tables.items()
     }
+    _translate_inputs(tables)
+    lossy = _take_lossy_settings(tables)
+    _translate_codecs(tables)
+    if tables.get("techniques") in ({}, {"difficulty": False}):  # files of 0.1 have that key
+        del tables["techniques"]
 
-    def take(table: str, key: str, kind: Any, default: Any) -> Any:
-        if isinstance(tables.get(table), dict) and isinstance(tables[table].get(key), kind):
-            value = tables[table].pop(key)
-            if not tables[table]:
-                del tables[table]
-            return value
+    given = tables.get("lossy", {})
+    if lossy and isinstance(given, dict):
+        tables["lossy"] = lossy | given
+    return tables
+
+
+def _take(tables: dict[str, Any], table: str, key: str, kind: Any, default: Any) -> Any:
+    """Remove and return a value if it has the type `kind`, and otherwise return the default.
+
+    A table that this leaves empty is removed too.
+    """
+    values = tables.get(table)
+    if not isinstance(values, dict) or not isinstance(values.get(key), kind):
         return default
 
-    inputs = take("workload", "inputs", dict, None)
+    value = values.pop(key)
+    if not values:
+        del tables[table]
+    return value
+
+
+def _translate_inputs(tables: dict[str, Any]) -> None:
+    """Rename `frames_per_picture` in [workload.inputs], in place."""
+    inputs = _take(tables, "workload", "inputs", dict, None)
     if inputs is not None:
         renamed = {
             key.replace("frames_per_picture", "frames_per_image"): value
@@ -140,30 +162,36 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
         }
         tables.setdefault("workload", {})["inputs"] = renamed
 
-    lossy: dict[str, Any] = {}
-    if (degrade := take("goals", "degrade", bool, None)) is not None:
-        lossy["under_pressure"] = [ALL_TECHNIQUES] if degrade else []
-    if (max_share := take("goals", "max_degraded", int | float, 1)) != 1:
-        lossy["max_share"] = max_share
 
-    always = list(take("workload", "allow_lossy", list | tuple, ()))
+def _take_lossy_settings(tables: dict[str, Any]) -> dict[str, Any]:
+    """Remove the keys that [lossy] has replaced, and return their values as a [lossy] table."""
+    degrade = _take(tables, "goals", "degrade", bool, None)
+    max_share = _take(tables, "goals", "max_degraded", int | float, 1)
+    always = list(_take(tables, "workload", "allow_lossy", list | tuple, ()))
+    early_exit = _take(tables, "techniques", "early_exit", bool, default=False)
+    cascade_below = _take(tables, "techniques", "cascade_below", int | float, 0)
+
     is_built_in = str(tables.get("model", "digits-cnn")) in ZOO
     allowed_all = is_built_in and degrade is None and not always
-    if take("techniques", "early_exit", bool, default=False):
+    if early_exit:
         always = [ALL_TECHNIQUES, CONFIDENT_EXITS] if allowed_all else [*always, CONFIDENT_EXITS]
+
+    lossy: dict[str, Any] = {}
+    if degrade is not None:
+        lossy["under_pressure"] = [ALL_TECHNIQUES] if degrade else []
+    if max_share != 1:
+        lossy["max_share"] = max_share
     if always:
         lossy["always"] = always
-    if take("techniques", "cascade_below", int | float, 0) and (always or degrade or allowed_all):
+    if cascade_below and (always or degrade or allowed_all):
         lossy["agreement"] = DEFAULT_AGREEMENT
+    return lossy
 
-    for_tensors = take("techniques", "codecs", list | tuple, ())
-    for_images = take("techniques", "picture_codecs", list | tuple, DEFAULT_CODECS)
+
+def _translate_codecs(tables: dict[str, Any]) -> None:
+    """Join the two lists of codecs in [techniques] into the key `codecs`, in place."""
+    for_tensors = _take(tables, "techniques", "codecs", list | tuple, ())
+    for_images = _take(tables, "techniques", "picture_codecs", list | tuple, DEFAULT_CODECS)
     codecs = [*(name for name in for_tensors if name != "identity"), *for_images]
     if codecs != list(DEFAULT_CODECS):
         tables.setdefault("codecs", codecs)
-    if tables.get("techniques") in ({}, {"difficulty": False}):  # files of 0.1 have that key
-        del tables["techniques"]
-
-    if lossy and isinstance(given := tables.get("lossy", {}), dict):
-        tables["lossy"] = lossy | given
-    return tables

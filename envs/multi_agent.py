@@ -24,14 +24,14 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
     terminate together, after the last request. Before its first request, an agent observes zeros.
     """
 
-    metadata: dict[str, Any] = {
+    metadata: dict[str, Any] = {  # noqa: RUF012
         "name": "drlctl_fleet_v1",
         "render_modes": [],
         "is_parallelizable": False,
-    }  # noqa: RUF012
+    }
 
     def __init__(self, env: OffloadEnv, scenario: Scenario) -> None:
-        """`env`: a simulated environment of the scenario."""
+        """Wrap `env`, which is a simulated environment of the scenario."""
         super().__init__()
         self._env = env
         self._requests_per_device = scenario.workload.num_requests
@@ -96,15 +96,15 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self._env.close()
 
     def _select(self, features: FeatureDict) -> None:
+        """Give the turn to the agent whose request is next, with its features and its mask."""
         assert self._env.observed is not None, "the episode goes on"
         agent = self.agent_selection = self._find_agent(self._env.observed.request_id)
         self._seen[agent] = features
-        mask = (
-            {"action_mask": self._env.action_masks().astype(np.int8)}
-            if isinstance(self._env.action_space, spaces.Discrete)
-            else {}
-        )
-        self.infos[agent] = self.infos[agent] | mask
+
+        info = dict(self.infos[agent])
+        if isinstance(self._env.action_space, spaces.Discrete):
+            info["action_mask"] = self._env.action_masks().astype(np.int8)
+        self.infos[agent] = info
 
     def _find_agent(self, request_id: int) -> str:
         return self.possible_agents[request_id // self._requests_per_device]

@@ -1,9 +1,10 @@
-"""The price of a request: the sum of its quantities (seconds, bytes, joules, ...) times the weights
-of the objective.
+"""The cost of a request, and so the reward.
 
-This price is also called the cost, and the reward is minus it. Outcomes, simulators and predictions
-have the quantities as attributes, and only this module applies weights. To add a term, add a weight
-to `Objective` and a line to `TERMS`.
+The price of a request is the sum of its quantities (seconds, bytes, joules, ...) times the weights
+of the objective. This price is also called the cost, and the reward is minus it.
+
+Outcomes, simulators and predictions have the quantities as attributes, and only this module applies
+weights. To add a term, add a weight to `Objective` and a line to `TERMS`.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Objective(Config, kw_only=True):
     energy_per_joule: NotNegative = 0.2
     """Cost of a joule that the device consumes (modelled).
 
-    With a table of measured energies, of every joule in the table.
+    With a table of measured energies, it is the cost of every joule in the table.
     """
     uplink_per_byte: NotNegative = 0.0
     """Cost of a byte that the device sends."""
@@ -53,10 +54,10 @@ class Objective(Config, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        used_weights = {term.weight for term in (*TERMS.values(), *JOB_TERMS.values())}
         for field in self.__struct_fields__:
-            paid = any(term.weight == field for term in (*TERMS.values(), *JOB_TERMS.values()))
             require(
-                paid,
+                field in used_weights,
                 f"objective.{field} has no term, so it would have no effect: add one to TERMS in"
                 " envs/objective.py",
             )
@@ -78,10 +79,10 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def error(self) -> Value_co:
-        """1 if the prediction was wrong or the request failed; in the cost model's estimates, the
-        probability of that.
+        """1 if the prediction was wrong or the request failed.
 
-        A late response is a miss, and it may still be right.
+        In the cost model's estimates, it is the probability of that. A late response is a miss, but
+        it may still be correct.
         """
 
     @property
@@ -94,8 +95,9 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def leakage(self) -> Value_co:
-        """1 if the raw input left the device, 0 if nothing did; for intermediate tensors their
-        measured distance correlation with it.
+        """1 if the raw input left the device, and 0 if nothing did.
+
+        For intermediate tensors, it is their measured distance correlation with the input.
         """
 
     @property
@@ -108,8 +110,9 @@ class Quantities(Protocol[Value_co]):
 
 
 class JobProgress(NamedTuple):
-    """Progress of the training job between two decisions or in an episode; arrays for several
-    environments.
+    """Progress of the training job between two decisions, or in an episode.
+
+    For several environments, its values are arrays.
     """
 
     loss_drop: Any
@@ -122,14 +125,16 @@ class Term(NamedTuple):
     weight: str
     """Name of the field of `Objective`."""
     quantity: str | Callable[[Any], Any]
-    """Name of a quantity, or a function of all quantities that also works on arrays:
-    `lambda request: request.wan_bytes > 0`.
+    """Name of a quantity, or a function of all quantities.
+
+    The function must also work on arrays, like `lambda request: request.wan_bytes > 0`.
     """
 
 
 OwnPrice = Callable[[Any], Mapping[str, Any]]
-"""A custom price that replaces the objective's: a function from the `Quantities` of requests,
-floats or arrays, to the price by term.
+"""A custom price that replaces the objective's.
+
+It is a function from the `Quantities` of requests, floats or arrays, to the price by term.
 """
 
 TERMS: dict[str, Term] = {
@@ -159,9 +164,9 @@ ROUNDING_S = 1e-9
 def price_terms(
     objective: Objective, quantities: object, terms: Mapping[str, Term] = TERMS
 ) -> dict[str, Any]:
-    """Price by term, without the terms whose weight is 0.
+    """Compute the price by term, leaving out the terms whose weight is 0.
 
-    Values are floats or arrays like the quantities.
+    The values are floats or arrays, like the quantities.
 
     Raises InvalidConfig if `quantities` lacks the quantity of a term with a weight.
     """
@@ -173,7 +178,7 @@ def price_terms(
 
 
 def price(objective: Objective, quantities: Quantities[Any]) -> Any:
-    """Price of requests: the sum of the terms, with the shape of the quantities.
+    """Compute the price of requests: the sum of the terms, with the shape of the quantities.
 
     Raises InvalidConfig like `price_terms`.
     """
@@ -181,26 +186,26 @@ def price(objective: Objective, quantities: Quantities[Any]) -> Any:
 
 
 def price_miss(objective: Objective, deadline_s: float) -> float:
-    """The price of a request without a prediction: a latency of the whole deadline, a miss and an
-    error.
+    """Compute the price of a request that gets no response.
 
-    Other terms do not count.
+    It pays for a latency of the whole deadline, a miss and an error. Other terms do not count.
 
-    Callers use it as a unit, for example for the prices of goals, and divide by it. So it is 1 if
-    all three weights are 0.
+    Callers use this price as a unit, for example for the prices of goals, and divide by it. So it
+    is 1 if all three weights are 0.
     """
-    return objective.latency_per_s * deadline_s + objective.miss + objective.error or 1.0
+    total = objective.latency_per_s * deadline_s + objective.miss + objective.error
+    return total if total != 0 else 1.0
 
 
 def sum_terms(terms: Mapping[str, Any], quantities: Quantities[Any]) -> Any:
-    """The sum of a price's terms, with the shape of the quantities also if there is no term."""
+    """Sum a price's terms. The result has the shape of the quantities, even without any term."""
     if terms:
         return reduce(operator.add, terms.values())
     return 0.0 * quantities.latency_s
 
 
 def price_job(objective: Objective, progress: JobProgress) -> Any:
-    """Price of the training job, negative if its loss fell."""
+    """Compute the price of the training job, which is negative if its loss fell."""
     return sum(price_terms(objective, progress, JOB_TERMS).values())
 
 
@@ -209,12 +214,12 @@ def is_linear(objective: Objective) -> bool:
 
     Then `price` also maps the coefficients of quantities to those of the price.
     """
-    return all(
-        isinstance(term.quantity, str) for term in TERMS.values() if getattr(objective, term.weight)
-    )
+    weighted = [term for term in TERMS.values() if getattr(objective, term.weight)]
+    return all(isinstance(term.quantity, str) for term in weighted)
 
 
 def _get_quantity(quantities: object, term: Term) -> Any:
+    """Read or compute a term's quantity, and raise InvalidConfig if `quantities` lacks it."""
     try:
         if isinstance(term.quantity, str):
             return getattr(quantities, term.quantity)
@@ -239,25 +244,31 @@ def is_miss(status: Status, latency_s: float, deadline_s: float) -> bool:
 
 
 class OutcomeQuantities:
-    """Quantities of one request that has ended, live or simulated."""
+    """Quantities of one request that has ended, live or simulated.
+
+    Args:
+        outcome: How the request has ended.
+        wrong: The probability that its prediction is wrong. By default the prediction is compared
+            with the label, and counts as correct if there is none.
+    """
 
     def __init__(self, outcome: Outcome, wrong: float | None = None) -> None:
-        """`wrong`: probability that the prediction is wrong; None compares it with the label, and
-        counts it as right without one.
-        """
         self._outcome = outcome
-        self._wrong = float(outcome.correct is False) if wrong is None else wrong
+        if wrong is None:
+            wrong = 1.0 if outcome.correct is False else 0.0
+        self._wrong = wrong
         self._failed = outcome.status not in ANSWERED
-        self.latency_s = (
-            max(outcome.latency_s, outcome.deadline_s) if self._failed else outcome.latency_s
-        )
+
+        self.latency_s = outcome.latency_s
+        if self._failed:
+            self.latency_s = max(outcome.latency_s, outcome.deadline_s)
         self.energy_joules = outcome.energy_joules
         self.leakage = outcome.leakage
         self.uplink_bytes, self.wan_bytes = outcome.link_bytes
 
     @property
     def miss(self) -> float:
-        """1 if the request failed or its prediction came after the deadline, else 0."""
+        """1 if the request failed or its response came after the deadline, else 0."""
         outcome = self._outcome
         return float(is_miss(outcome.status, outcome.latency_s, outcome.deadline_s))
 
@@ -278,7 +289,7 @@ class OutcomeQuantities:
 
 
 def sum_used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdown) -> int:
-    """The memory of the tiers that computed, encoded or decoded anything for the request, summed."""
+    """Sum the memory of the tiers that computed, encoded or decoded anything for the request."""
     seconds = zip(breakdown.compute_s, breakdown.codec_s, strict=True)
     return sum(
         memory
@@ -288,10 +299,10 @@ def sum_used_memory_bytes(memory_bytes: tuple[int, int, int], breakdown: Breakdo
 
 
 def compute_cost_terms(objective: Objective, outcome: Outcome) -> dict[str, float]:
-    """Price of one outcome by term, with 0 for terms without a weight."""
+    """Compute the price of one outcome by term, with 0 for the terms without a weight."""
     return dict.fromkeys(TERMS, 0.0) | price_terms(objective, OutcomeQuantities(outcome))
 
 
 def compute_cost(objective: Objective, outcome: Outcome) -> float:
-    """Price of one outcome."""
+    """Compute the price of one outcome."""
     return float(price(objective, OutcomeQuantities(outcome)))

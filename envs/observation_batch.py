@@ -1,5 +1,4 @@
-"""N observations as one array, with a row for each number of `Observation` and a column for each
-observation.
+"""A batch of N observations as one array, in which each observation is a column.
 
 An `Observation` is what a device knows when it decides one request: the backlogs of device, edge
 and cloud, the state of the uplink (device to edge) and the wan (edge to cloud), and the request's
@@ -46,10 +45,12 @@ def make_job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
 
 FloatArray = npt.NDArray[np.floating[Any]]
 
-OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
-"""Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other
-devices; own requests so far.
-"""
+OTHERS_JOBS = slice(3)
+"""The rows of `RawState.contention` with other devices' jobs on edge, wan and cloud."""
+NUM_OTHERS = 3
+"""The row of `RawState.contention` with the number of other devices."""
+NUM_REQUESTS = 4
+"""The row of `RawState.contention` with the number of this device's requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
 MAX_SCALE = 1e4
@@ -57,8 +58,9 @@ MAX_SCALE = 1e4
 
 
 class _RawField:
-    """A row of the matrix as an attribute: reading returns a view [N], and assigning writes into
-    the matrix.
+    """A row of the matrix as an attribute.
+
+    Reading it returns a view [N], and assigning to it writes into the matrix.
     """
 
     def __set_name__(self, owner: type[RawState], name: str) -> None:
@@ -75,18 +77,23 @@ class RawState:
     """N observations as a float64 matrix [fields, N], with an attribute for each row in RAW_FIELDS.
 
     `*_reachable` are 1.0 or 0.0. Counts, seconds and bytes are those of `Observation`, without
-    clipping. `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if
-    there is none. `file_bytes` is float64 [N], the sizes of image files, or None if inputs are
-    tensors. `tensor_bytes` is float64 [N], the sizes of images that came as tensors and not as
-    files, or None if all are 0. `machines` is float64 [4, N]: the time factors of edge and device,
-    then their cores, as in NodeView; None for the usual machines. The edge's cores include its gain
-    from batches. `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
-    `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if
-    the device is alone. `prices` is float64 [3, N], the prices that goals add to a miss, a byte and
-    a joule, in multiples of a miss; None without goals. `input_scale` is float64 [N], the sizes of
-    the inputs relative to the typical one; None if all are 1. `max_loss` is float64 [N], the values
-    of `Observation.max_loss`; None if all accept a degraded response. `pressure` is float64 [N],
-    the values of `Observation.pressure`; None if all are 0.
+    clipping. The other attributes are separate float64 arrays, or None.
+
+    Attributes:
+        job: [10, N] with the rows JOB_ROWS. None without a training job.
+        file_bytes: [N] the sizes of image files. None if inputs are tensors.
+        max_similarity: [N] the limit `Observation.max_similarity`. None if there is no limit.
+        tensor_bytes: [N] the sizes of images that came as tensors and not as files. None if all are
+            0.
+        contention: [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS. None if the
+            device is alone.
+        machines: [4, N] the time factors of edge and device, and then their cores, as in NodeView.
+            The edge's cores include its gain from batches. None for the usual machines.
+        prices: [3, N] the prices that goals add to a miss, a byte and a joule, in multiples of a
+            miss. None without goals.
+        input_scale: [N] the sizes of the inputs relative to the typical one. None if all are 1.
+        max_loss: [N] the values of `Observation.max_loss`. None if all accept a degraded response.
+        pressure: [N] the values of `Observation.pressure`. None if all are 0.
     """
 
     __slots__ = (
@@ -143,6 +150,7 @@ class RawState:
     def __init__(
         self,
         matrix: FloatArray,
+        *,
         job: FloatArray | None = None,
         file_bytes: FloatArray | None = None,
         max_similarity: FloatArray | None = None,
@@ -165,9 +173,7 @@ class RawState:
         self.prices = prices
         self.max_loss = max_loss
         self.pressure = pressure
-        self.input_scale = (
-            None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
-        )
+        self.input_scale = None if input_scale is None else _clip_scale(input_scale)
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -179,44 +185,34 @@ class RawState:
     @classmethod
     def from_observation(cls, observation: Observation) -> RawState:
         """Convert one observation, with N = 1."""
-        job = make_job_column(observation.job) if observation.job is not None else None
-        values, others, own = _list_values(observation)
-        matrix = np.array(values, dtype=np.float64).reshape(-1, 1)
+        values, contention, machines = _list_values(observation)
+        raw = cls(np.array(values, dtype=np.float64).reshape(-1, 1))
+        raw._set_input_size(observation)
+
+        if observation.job is not None:
+            raw.job = make_job_column(observation.job)
+        if observation.max_similarity < 1:
+            raw.max_similarity = np.array([observation.max_similarity])
+        if any(contention[:NUM_REQUESTS]):  # own requests are no sign of other devices
+            raw.contention = np.array(contention).reshape(-1, 1)
+        if machines != USUAL_MACHINES:
+            raw.machines = np.array(machines).reshape(-1, 1)
+        if any(observation.prices):
+            raw.prices = np.array(observation.prices).reshape(-1, 1)
+        if observation.max_loss < LossLevel.DEGRADED:
+            raw.max_loss = np.array([observation.max_loss], float)
+        if observation.pressure:
+            raw.pressure = np.array([observation.pressure])
+        return raw
+
+    def _set_input_size(self, observation: Observation) -> None:
+        """Set the arrays that describe the size of one observation's input."""
         if observation.file_bytes:
-            file_bytes = np.array([observation.file_bytes], dtype=np.float64)
-        else:
-            file_bytes = None
-
-        limit = np.array([observation.max_similarity]) if observation.max_similarity < 1 else None
+            self.file_bytes = np.array([observation.file_bytes], dtype=np.float64)
         if observation.tensor_bytes:
-            tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
-        else:
-            tensor_bytes = None
-
-        # The last number counts own requests, so it is no sign of other devices.
-        contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
-        machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
-        prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
-        scale = np.array([observation.input_scale]) if observation.input_scale != 1 else None
-        max_loss = (
-            np.array([observation.max_loss], float)
-            if observation.max_loss < LossLevel.DEGRADED
-            else None
-        )
-        pressure = np.array([observation.pressure]) if observation.pressure else None
-        return cls(
-            matrix,
-            job,
-            file_bytes,
-            limit,
-            tensor_bytes,
-            contention,
-            machines,
-            prices,
-            scale,
-            max_loss,
-            pressure,
-        )
+            self.tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
+        if observation.input_scale != 1:
+            self.input_scale = _clip_scale(np.array([observation.input_scale]))
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -244,6 +240,7 @@ class RawState:
 
         # File sizes count only if every observation has a size, as a file or as tensors.
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
+
         limits = np.array([observation.max_similarity for observation in observations])
         contention = np.array(others).T
         scales = np.array([observation.input_scale for observation in observations])
@@ -256,7 +253,7 @@ class RawState:
             file_bytes=file_bytes,
             max_similarity=limits if (limits < 1).any() else None,
             tensor_bytes=tensor_bytes if tensor_bytes.any() else None,
-            contention=contention if contention[:-1].any() else None,
+            contention=contention if contention[:NUM_REQUESTS].any() else None,
             machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
             prices=prices if prices.any() else None,
             input_scale=scales if (scales != 1).any() else None,
@@ -265,8 +262,9 @@ class RawState:
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:
-        """Some of the observations: a range of them without a copy, or copies of those with these
-        indices.
+        """Select some of the observations.
+
+        A slice gives a view of them, and an array of indices gives copies.
         """
         arrays = {name: getattr(self, name) for name in self.__slots__}
         return RawState(
@@ -275,7 +273,7 @@ class RawState:
 
     @property
     def input_bytes(self) -> FloatArray | None:
-        """[N]: the size of each image, as a file or as tensors; None if it is unknown."""
+        """The size of each image, as a file or as tensors, [N]. It is None if it is unknown."""
         if self.tensor_bytes is None:
             return self.file_bytes
         if self.file_bytes is None:
@@ -292,10 +290,12 @@ ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 """Field name -> row."""
 
 
+def _clip_scale(input_scale: FloatArray) -> FloatArray:
+    return input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
+
+
 def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
-    """The observation's columns of `RawState.matrix`, `RawState.contention` and
-    `RawState.machines`.
-    """
+    """List the observation's columns of a RawState's `matrix`, `contention` and `machines`."""
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
     trends = observation.trends
@@ -311,8 +311,8 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
     values = (
         device.backlog_s,
         observation.arrival_rate_per_s,
-        uplink.response_s and uplink.expect_response_s(observation.response_bytes),
-        wan.response_s and wan.expect_response_s(observation.response_bytes),
+        uplink.expect_response_s(observation.response_bytes) if uplink.response_s else 0.0,
+        wan.expect_response_s(observation.response_bytes) if wan.response_s else 0.0,
         uplink.delay_s,
         wan.delay_s,
         cloud.backlog_s,

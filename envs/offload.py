@@ -1,4 +1,4 @@
-"""The Gymnasium environment for offloading decisions, on any `System`: live nodes or a simulator."""
+"""The Gymnasium environment for offloading decisions, on live nodes or in a simulator."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from drlctl.runtime.messages import Decision, Observation, Outcome
 FeatureDict = dict[str, npt.NDArray[Any]]
 
 Action = np.int64 | npt.NDArray[np.int64]
-"""The index of a decision; int64 [2] with the index of a tau if a training job runs beside the
-requests.
+"""The index of a decision.
+
+If a training job runs beside the requests, it is int64 [2], and also has the index of a tau.
 """
 
 
 def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
-    """The action space of one request: its decision, and the job's tau if a training job runs
-    beside the requests.
+    """Make the action space of one request: its decision, and the tau of a training job if any.
 
     Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
     file (agents/wrappers/agent.py).
@@ -45,7 +45,7 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
 
 
 def check_action(space: spaces.Space[Any], action: object) -> npt.NDArray[np.int64]:
-    """An action, or those of a vector environment, as an array.
+    """Convert an action, or those of a vector environment, to an array.
 
     Raises InvalidDecision unless it is in the space.
     """
@@ -65,26 +65,27 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     Infos have only numbers and strings, under string keys.
 
-    | Key | Contents |
-    |---|---|
-    | `request_id` | the request that this step has decided; after `reset`, the first one |
-    | `is_replaced` | whether the action broke a rule of the owner, so that the nearest allowed one was carried out |
-    | `num_ended`, `num_answered` | the requests that ended in this step, and those of them that were on time |
-    | `costs` | the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules`, for constrained learning |
-    | `loss_drop`, `job_reward` | decrease of the training job's loss in this step, and the part of the reward for it |
-    | `reward_terms` | the reward by term, among them `shaping` and `slow_agent` |
-    | `is_success` | SLO attainment: share of the episode's finished requests that were on time |
-    | `waited_s` | time for which the live workload waited for this decision; 0 if it came in time, and in the simulator |
-    | `error` | the reason of a truncation |
+    - `request_id`: the request that this step has decided; after `reset`, the first one.
+    - `is_replaced`: whether the action broke a rule of the owner, so that the nearest allowed one
+      was carried out.
+    - `num_ended`, `num_answered`: the requests that ended in this step, and those of them that were
+      on time.
+    - `costs`: the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules`, for
+      constrained learning.
+    - `loss_drop`, `job_reward`: the decrease of the training job's loss in this step, and the part
+      of the reward for it.
+    - `reward_terms`: the reward by term, among them `shaping` and `slow_agent`.
+    - `is_success`: SLO attainment, the share of the episode's finished requests that were on time.
+    - `waited_s`: the time for which the live workload waited for this decision. It is 0 if the
+      decision came on time, and in the simulator.
+    - `error`: the reason for a truncation.
 
     `env.unwrapped` has the objects of the last step:
 
-    | Attribute | Contents |
-    |---|---|
-    | `decision` | the `Decision` that was carried out |
-    | `outcomes` | an `Outcome` for each request that ended |
-    | `charges` | what each request was charged, by its id |
-    | `observed` | the next request's `Observation`, in physical units; None after the last one |
+    - `decision`: the `Decision` that was carried out.
+    - `outcomes`: an `Outcome` for each request that ended.
+    - `charges`: what each request was charged, by its id.
+    - `observed`: the next request's `Observation`, in physical units; None after the last one.
 
     ## Several devices
 
@@ -99,7 +100,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     with shape `(T,)`.
     """
 
-    # gymnasium's own declaration.
+    # Gymnasium declares it as an instance attribute, so it cannot be a ClassVar.
     metadata: dict[str, Any] = {"render_modes": list(RENDER_MODES), "render_fps": 10}  # noqa: RUF012
 
     def __init__(
@@ -113,21 +114,27 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         view: ViewChoice = None,
         render_mode: str | None = None,
     ) -> None:
-        """`make_sim` describes the options. Closing the environment closes the system.
+        """Make an environment on a system. Closing the environment closes the system.
 
-        `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array`
-        lets `render` return that image.
-        Raises MissingExtra if matplotlib is needed and not installed.
+        Args:
+            system: The live nodes or the simulator.
+            cost_model: The actions, and the objective.
+            shaping: Whether a request is charged when it is decided, rather than when it ends.
+            expected_error: Whether a wrong prediction counts by its probability, rather than by
+                comparison with its label.
+            own_price: A custom price that replaces the objective's.
+            view: The features that the agent sees, by default all.
+            render_mode: `human` shows a window with the nodes, the links and the last decision.
+                `rgb_array` lets `render` return that image.
+
+        Raises:
+            MissingExtra: Rendering needs matplotlib, which is not installed.
         """
         self.cost_model = cost_model
         self.objective = cost_model.objective
         self._system = system
         self.render_mode = render_mode
         self._renderer = Renderer(render_mode) if render_mode is not None else None
-        self.observed: Observation | None = None
-        self.decision: Decision | None = None
-        self.outcomes: tuple[Outcome, ...] = ()
-        self.charges: dict[int, float] = {}
         self._rules = OwnerRules(cost_model)
         self._shaping = shaping
         self._rewards = Rewards(cost_model, own_price, expected_error=expected_error)
@@ -135,6 +142,11 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
         self.action_space: spaces.Space[Any] = make_action_space(cost_model, view)
+
+        self.observed: Observation | None = None
+        self.decision: Decision | None = None
+        self.outcomes: tuple[Outcome, ...] = ()
+        self.charges: dict[int, float] = {}
         self._features: Features | None = None
         self._early: SystemStep | None = None
         """What happened before the first decision.
@@ -153,7 +165,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         """
         super().reset(seed=seed)
         self.observed = None
-        step = self._system.reset(seed if seed is not None else int(self.np_random.integers(2**31)))
+        if seed is None:
+            seed = int(self.np_random.integers(2**31))
+
+        step = self._system.reset(seed)
         if step.observation is None:
             raise SystemFailure(
                 "the episode ended before any request needed a decision, because the device"
@@ -168,6 +183,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.decision = None
         self.outcomes = ()
         self.charges = {}
+
         features = self._encode(step.observation)
         self._show()
         return features, {"request_id": step.observation.request_id}
@@ -175,53 +191,60 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
         """Decide the observed request and wait for the next one.
 
-        Raises InvalidDecision for an action outside the space.
+        Raises InvalidDecision for an action outside the space, and SystemFailure if no request
+        awaits a decision.
         """
         if self.observed is None or self._features is None:
             raise SystemFailure("no request awaits a decision; call reset first")
-        chosen, *tau_row = np.atleast_1d(check_action(self.action_space, action)).tolist()
-        (allowed,) = self._rules.enforce(
-            self._raw, np.array([chosen]), self._features.mask
-        ).tolist()
-        self.decision = self._decision([allowed, *tau_row], self.observed)
         request_id = self.observed.request_id
+
+        # An action that breaks one of the owner's rules is replaced by the nearest allowed one.
+        chosen, *tau_row = np.atleast_1d(check_action(self.action_space, action)).tolist()
+        allowed = self._rules.enforce(self._raw, np.array([chosen]), self._features.mask).item()
+        self.decision = self._make_decision([allowed, *tau_row], self.observed)
         info: dict[str, Any] = {"request_id": request_id, "is_replaced": allowed != chosen}
-        predicted = (
-            {request_id: self._rewards.predict_costs(self._raw, np.array([allowed])).item()}
-            if self._shaping
-            else {}
-        )
+
+        # With reward shaping, the request pays its predicted cost in advance.
+        prepaid = {}
+        if self._shaping:
+            prepaid[request_id] = self._rewards.predict_costs(self._raw, np.array([allowed])).item()
 
         try:
             step = self._system.execute(self.decision)
-        # Truncate, so that training goes on with the next episode.
         except (SystemFailure, PeerError) as exc:
+            # Truncate, so that training goes on with the next episode.
             step = SystemStep(observation=None, outcomes=())
             info["error"] = str(exc)
-        if (early := self._early) is not None:
-            step = replace(
-                step,
-                outcomes=early.outcomes + step.outcomes,
-                num_late=early.num_late + step.num_late,
-                loss_drop=early.loss_drop + step.loss_drop,
-            )
-            self._early = None
+
+        step = self._add_early_results(step)
         self.observed = step.observation
         self.outcomes = step.outcomes
-        self.charges, charged = self._rewards.charge(predicted, step)
-        info |= charged | self._count(step.outcomes) | {"waited_s": float(step.waited_s)}
-
+        self.charges, reward_info = self._rewards.charge(prepaid, step)
+        info |= reward_info | self._count(step.outcomes) | {"waited_s": float(step.waited_s)}
         self._show()
-        observation = (
-            self._copy_observation() if step.observation is None else self._encode(step.observation)
-        )
-        is_truncated = "error" in info
-        return (
-            observation,
-            sum(info["reward_terms"].values()),
-            step.observation is None and not is_truncated,
-            is_truncated,
-            info,
+
+        if step.observation is None:
+            observation = self._copy_observation()  # the episode is over, so repeat the last one
+        else:
+            observation = self._encode(step.observation)
+
+        reward = sum(info["reward_terms"].values())
+        truncated = "error" in info
+        terminated = step.observation is None and not truncated
+        return observation, reward, terminated, truncated, info
+
+    def _add_early_results(self, step: SystemStep) -> SystemStep:
+        """Add what happened before the episode's first decision to its first step."""
+        early = self._early
+        if early is None:
+            return step
+
+        self._early = None
+        return replace(
+            step,
+            outcomes=early.outcomes + step.outcomes,
+            num_late=early.num_late + step.num_late,
+            loss_drop=early.loss_drop + step.loss_drop,
         )
 
     def _count(self, outcomes: tuple[Outcome, ...]) -> dict[str, Any]:
@@ -233,8 +256,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return {"num_ended": len(outcomes), "num_answered": num_answered, "is_success": attainment}
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
-        """Return the mask of valid actions as sb3-contrib's MaskablePPO expects it: bool [K], or
-        [K + T] with a training job.
+        """Return the action mask as sb3-contrib's MaskablePPO expects it.
+
+        It is bool [K], or [K + T] with a training job.
         """
         if self._features is None:
             raise SystemFailure("there is no observation yet; call reset first")
@@ -264,19 +288,21 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             self._renderer.close()
 
     def _encode(self, observation: Observation) -> FeatureDict:
+        """Compute and keep the next request's features, and return the agent's view of them."""
         raw = self._raw = RawState.from_observation(observation)
         self._features = self._encoder.encode(raw)
         self._seen = self._view(raw, self._features)
         return self._copy_observation()
 
     def _copy_observation(self) -> FeatureDict:
-        """The last features, copied because callers store them."""
+        """Return the agent's view of the last features, as a copy because callers store it."""
         if not isinstance(self._seen, dict):
             one: Any = self._seen[0].copy()  # the user's view makes an array
             return one
         return {name: array[0].copy() for name, array in self._seen.items()}
 
-    def _decision(self, indices: list[int], observation: Observation) -> Decision:
+    def _make_decision(self, indices: list[int], observation: Observation) -> Decision:
+        """Look up an action's decision, and add the chosen tau if one is due."""
         job = self.cost_model.job
         decision = self.cost_model.decisions[indices[0]]
         if job is None or observation.job is None or not observation.job.tau_due:

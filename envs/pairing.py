@@ -3,8 +3,9 @@
 The scenario has links, load and objective. The profile has the model and its times on each tier.
 Both can give the speed of a tier:
 
-    scenario gives it (`full_model_s` or `slowdown`)    the profile's times are converted to that speed
-    scenario does not                                   the tier is as fast as in the profile, and emulated if it was
+- If the scenario gives it (`full_model_s` or `slowdown`), the profile's times are converted to that
+  speed.
+- Otherwise the tier is as fast as in the profile, and emulated if it was.
 
 A profile from a table (runtime/profiling/tables) has the speeds of the machines in the table.
 `slowdown` is relative to them, and `full_model_s` counts only in a scenario that names the table's
@@ -37,29 +38,26 @@ class ProfiledScenario(NamedTuple):
 
 
 def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
-    """Fit a scenario and a profile together: the scenario gets the profile's model, and both get
-    the same machine speeds.
+    """Fit a scenario and a profile together.
 
-    Raises InvalidProfile if a measurement is missing, such as of a codec, a real link or a training
-    job, and InvalidConfig if the scenario cannot run with this model: a deadline that no decision
-    can meet, or background requests with a variant that the model does not have.
+    The scenario gets the profile's model, and both get the same machine speeds.
+
+    Raises:
+        InvalidProfile: A measurement is missing, such as of a codec, a real link or a training job.
+        InvalidConfig: The scenario cannot run with this model. No decision can meet its deadline,
+            or its background requests use a variant that the model does not have.
     """
     if profile.table:
         chosen = _stretch_to_table(scenario, profile)
     else:
         chosen = stretch_to_model(scenario, profile.model, profile.host_full_model_s)
 
-    background = chosen.background
-    # The variant was chosen for another model.
+    # The background's variant may have been chosen for another model.
     may_replace_variant = profile.table or profile.model != scenario.model
-    if may_replace_variant and background.variant not in profile.variants:
-        whole = profile.num_stages
-        on_edge = [
-            name for name, info in profile.variants.items() if info.can_run((0, whole), whole)
-        ]
-        chosen = replace(
-            chosen, background=replace(background, variant=min(on_edge or profile.variants))
-        )
+    if may_replace_variant and chosen.background.variant not in profile.variants:
+        background = replace(chosen.background, variant=_choose_background_variant(profile))
+        chosen = replace(chosen, background=background)
+
     if profile.scenario_digest != chosen.hash_topology():
         chosen, profile = _match_machines(chosen, profile)
 
@@ -68,25 +66,32 @@ def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
     return ProfiledScenario(chosen, profile)
 
 
-def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
-    """The scenario with requests to `model`, which takes `host_full_model_s` on this host without
-    emulation.
+def _choose_background_variant(profile: Profile) -> str:
+    """Choose the first variant by name, if possible among those that the edge can run alone."""
+    on_edge = [name for name in profile.variants if _can_run_on_edge(profile, name)]
+    return min(on_edge) if on_edge else min(profile.variants)
 
-    The emulated speeds hold for the scenario's own model. If this host needs longer for the other
-    model than the scenario's fastest emulated tier, all of the scenario's times are stretched by
-    the same whole factor.
+
+def _can_run_on_edge(profile: Profile, variant: str) -> bool:
+    """Return whether the profile has the times of the whole variant on the edge."""
+    end = profile.num_stages
+    return profile.variants[variant].can_run((0, end), end)
+
+
+def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -> Scenario:
+    """Return the scenario with requests to another model.
+
+    That model takes `host_full_model_s` on this host without emulation. The emulated speeds hold
+    for the scenario's own model. If this host needs longer for the other model than the scenario's
+    fastest emulated tier, all of the scenario's times are stretched by the same whole factor.
     """
     if model == scenario.model:
         return scenario
-    fastest_s = min(
-        (
-            tier.full_model_s
-            for tier in map(scenario.topology.tier, TIERS)
-            if tier.full_model_s is not None
-        ),
-        default=math.inf,
-    )
-    return scenario.replace_model(model).stretch(max(1, math.ceil(host_full_model_s / fastest_s)))
+
+    times_s = [scenario.topology.tier(tier).full_model_s for tier in TIERS]
+    fastest_s = min((time_s for time_s in times_s if time_s is not None), default=math.inf)
+    factor = max(1, math.ceil(host_full_model_s / fastest_s))
+    return scenario.replace_model(model).stretch(factor)
 
 
 def _stretch_to_table(scenario: Scenario, profile: Profile) -> Scenario:
@@ -129,8 +134,9 @@ def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
 
 
 def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
-    """Give scenario and profile the same tier speeds: the scenario's where it sets them, else the
-    profile's.
+    """Give the scenario and the profile the same speed on each tier.
+
+    It is the scenario's where that sets one, and otherwise the profile's.
     """
     topology = scenario.topology
     if not profile.machines:
@@ -139,21 +145,7 @@ def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
             " speeds of its machines because it is of an earlier version;"
             f" {_suggest_remedy(scenario, profile)}"
         )
-
-    for link in ("uplink", "wan"):
-        is_unused = profile.table and link == "wan" and not _uses_cloud(profile)
-        if getattr(topology, link).emulated or is_unused:
-            continue
-        if profile.table:
-            raise InvalidConfig(
-                f"scenario {scenario.name!r} uses the real {link}, but {profile.model!r} is only a"
-                f" table; give the link a rate: [topology.{link}] with delay_s and rate"
-            )
-        if link not in profile.real_links:
-            raise InvalidProfile(
-                f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the"
-                f" profile was measured; {_suggest_remedy(scenario, profile)}"
-            )
+    _check_real_links(scenario, profile)
 
     tiers = dict[str, TierConfig]()
     factors = dict[str, float]()
@@ -171,14 +163,31 @@ def _match_machines(scenario: Scenario, profile: Profile) -> ProfiledScenario:
             machines[tier] = Machine(full_model_s=wanted_s, emulated=True)
 
     if "device" in factors and profile.job is not None:
-        profile = replace(
-            profile, job=replace(profile.job, step_s=factors["device"] * profile.job.step_s)
-        )
+        job = replace(profile.job, step_s=factors["device"] * profile.job.step_s)
+        profile = replace(profile, job=job)
 
     common = replace(topology, **tiers)
     if factors:
         profile = replace(profile.scale_times(factors), machines=machines)
     return ProfiledScenario(replace(scenario, topology=common), profile)
+
+
+def _check_real_links(scenario: Scenario, profile: Profile) -> None:
+    """Raise an error if the scenario uses a real link that the profile has not measured."""
+    for link in ("uplink", "wan"):
+        is_unused = profile.table and link == "wan" and not _uses_cloud(profile)
+        if getattr(scenario.topology, link).emulated or is_unused:
+            continue
+        if profile.table:
+            raise InvalidConfig(
+                f"scenario {scenario.name!r} uses the real {link}, but {profile.model!r} is only a"
+                f" table; give the link a rate: [topology.{link}] with delay_s and rate"
+            )
+        if link not in profile.real_links:
+            raise InvalidProfile(
+                f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the"
+                f" profile was measured; {_suggest_remedy(scenario, profile)}"
+            )
 
 
 def _uses_cloud(profile: Profile) -> bool:
@@ -198,7 +207,9 @@ def _find_full_model_s(
     if not config.emulated:
         return None
     if profile.table:
-        return config.full_model_s or profile.machines[tier].full_model_s * config.slowdown
+        if config.full_model_s:
+            return config.full_model_s
+        return profile.machines[tier].full_model_s * config.slowdown
     if config.full_model_s is None and profile.host_full_model_s == 0:
         raise InvalidProfile(
             f"topology.{tier}.slowdown of scenario {scenario.name!r} is relative to this host, on"
@@ -212,6 +223,7 @@ def _find_full_model_s(
 
 
 def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
+    """Say how to get a missing measurement, for the end of an error message."""
     if profile.table:
         return (
             f"{profile.table} does not have it, and `drlctl profile` can measure only a model with"
@@ -224,13 +236,17 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
 
 
 def _check_measured(scenario: Scenario, profile: Profile) -> None:
-    """Raise InvalidProfile for a codec or cascade that was not profiled, and InvalidConfig for an
-    unknown background variant.
+    """Check that the profile has the measurements that the scenario needs.
+
+    Raises:
+        InvalidProfile: A codec or a cascade was not profiled.
+        InvalidConfig: The background requests use a variant that is unknown, or has no times on the
+            edge.
     """
+    wanted = scenario.techniques.codecs
+    if profile.takes_images:
+        wanted += scenario.techniques.image_codecs
     for variant, info in profile.variants.items():
-        wanted = scenario.techniques.codecs + (
-            scenario.techniques.image_codecs if profile.takes_images else ()
-        )
         missing = [codec for codec in wanted if codec not in ("identity", *info.codecs)]
         if missing:
             raise InvalidProfile(
@@ -240,12 +256,8 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
             )
 
     has_lossy_steps = len(profile.variants) > 1 or len(profile.exit_ends) > 1
-    if (
-        scenario.lossy.agreement
-        and profile.classes
-        and has_lossy_steps
-        and not any(info.checks for info in profile.variants.values())
-    ):
+    can_calibrate = any(info.checks for info in profile.variants.values())
+    if scenario.lossy.agreement and profile.classes and has_lossy_steps and not can_calibrate:
         raise InvalidProfile(
             f"scenario {scenario.name!r} has lossy.agreement, but the profile cannot calibrate a"
             f" cascade; {_suggest_remedy(scenario, profile)}, or remove that setting"
@@ -259,10 +271,8 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
             " to one of them"
         )
 
-    whole = profile.num_stages
-    if max(background.rate_per_s, background.burst_rate_per_s) > 0 and not profile.variants[
-        background.variant
-    ].can_run((0, whole), whole):
+    has_background = max(background.rate_per_s, background.burst_rate_per_s) > 0
+    if has_background and not _can_run_on_edge(profile, background.variant):
         raise InvalidConfig(
             f"scenario {scenario.name!r} has [background] requests to the edge, but {profile.table}"
             " has no times of the whole model there; set their rates to 0"
@@ -270,35 +280,31 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
 
 
 def _check_deadline(scenario: Scenario, profile: Profile) -> None:
-    """Raise InvalidConfig if no decision meets the deadline with idle nodes and links at their
-    median rates.
+    """Raise InvalidConfig if no decision can meet the deadline.
+
+    It assumes idle nodes, and links at their median rates.
     """
     valid = list_allowed_decisions(profile, scenario)
+
     # First try the decisions that compute on one tier. They are few, and mostly enough.
     whole = {
         (exit, cuts)
         for exit, end in enumerate(profile.exit_ends)
         for cuts in ((end, end), (0, end), (0, 0))
     }
-    deadline_s = scenario.workload.deadline_s
+    on_one_tier = [each for each in valid if (each.exit, each.cuts) in whole]
     try:
-        fastest_s = _predict_fastest_s(
-            build_cost_model(
-                profile,
-                scenario,
-                [each for each in valid if (each.exit, each.cuts) in whole] or valid,
-            ),
-            scenario,
-        )
+        cost_model = build_cost_model(profile, scenario, on_one_tier or valid)
+        fastest_s = _predict_fastest_s(cost_model, scenario)
     except InvalidDecision as exc:
         raise InvalidProfile(
             f"scenario {scenario.name!r}: {exc}; {_suggest_remedy(scenario, profile)}"
         ) from exc
 
+    deadline_s = scenario.workload.deadline_s
     if fastest_s > deadline_s:
-        fastest_s = min(
-            fastest_s, _predict_fastest_s(build_cost_model(profile, scenario, valid), scenario)
-        )
+        cost_model = build_cost_model(profile, scenario, valid)
+        fastest_s = min(fastest_s, _predict_fastest_s(cost_model, scenario))
     if fastest_s > deadline_s:
         raise InvalidConfig(
             f"no decision can meet the deadline of scenario {scenario.name!r}, {deadline_s:g} s:"

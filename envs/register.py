@@ -1,5 +1,6 @@
-"""Registration of the Gymnasium environments, by entry points that are imported when an environment
-is made.
+"""Registers the Gymnasium environments.
+
+Their entry points are imported only when an environment is made.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""A small image of an environment: nodes with their queues, links with their rates, and the last
-decision.
+"""A small image of an environment.
+
+It shows the nodes with their queues, the links with their rates, and the last decision.
 """
 
 from __future__ import annotations
@@ -65,27 +66,14 @@ class Renderer:
         axes = self.figure.add_axes((0.0, 0.0, 1.0, 1.0))
         axes.set(xlim=(0, 6.4), ylim=(0, 2.4))
         axes.axis("off")
-        stages = _split_stages(decision, end)
-        for index, tier in enumerate(TIERS):
-            _draw_node(axes, 0.3 + 2.2 * index, tier, observation, index, stages[index])
 
+        for index, stages in enumerate(_split_stages(decision, end)):
+            _draw_node(axes, 0.3 + 2.2 * index, observation, index, stages)
         for index in range(2):
             _draw_link(axes, 1.7 + 2.2 * index, observation, index)
-        if observation:
-            waiting = (
-                f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left"
-            )
-        else:
-            waiting = "end of the episode"
+        axes.text(0.3, 2.15, _describe_request(observation), color=INK, fontsize=9)
+        axes.text(0.3, 0.15, _describe_last_step(decision, outcomes), color=INK, fontsize=9)
 
-        axes.text(0.3, 2.15, waiting, color=INK, fontsize=9)
-        ended = ", ".join(
-            f"{outcome.status} after {outcome.latency_s * 1e3:.0f} ms" for outcome in outcomes[:3]
-        )
-        last = f"last decision: {decision.label() if decision else 'none'}" + (
-            f"; ended: {ended}" if ended else ""
-        )
-        axes.text(0.3, 0.15, last, color=INK, fontsize=9)
         if self._canvas is None:
             self.figure.canvas.draw_idle()
             self.figure.canvas.flush_events()
@@ -102,6 +90,20 @@ class Renderer:
             pyplot.close(self.figure)
 
 
+def _describe_request(observation: Observation | None) -> str:
+    if observation is None:
+        return "end of the episode"
+    return f"request {observation.request_id}, {observation.deadline_s * 1e3:.0f} ms left"
+
+
+def _describe_last_step(decision: Decision | None, outcomes: tuple[Outcome, ...]) -> str:
+    text = f"last decision: {decision.label() if decision else 'none'}"
+    if outcomes:
+        ended = [f"{each.status} after {each.latency_s * 1e3:.0f} ms" for each in outcomes[:3]]
+        text += f"; ended: {', '.join(ended)}"
+    return text
+
+
 def _split_stages(decision: Decision | None, end: int) -> tuple[tuple[int, int], ...]:
     """The half-open range of stages that each tier computes."""
     if decision is None:
@@ -111,69 +113,39 @@ def _split_stages(decision: Decision | None, end: int) -> tuple[tuple[int, int],
 
 
 def _draw_node(
-    axes: Axes,
-    left: float,
-    tier: str,
-    observation: Observation | None,
-    index: int,
-    stages: tuple[int, int],
+    axes: Axes, left: float, observation: Observation | None, index: int, stages: tuple[int, int]
 ) -> None:
-    """A box with the tier's name, the stages that it computes for the last decision, and a bar for
-    its backlog.
-    """
+    """Draw a box with a tier's name, its stages in the last decision, and a bar for its backlog."""
     from matplotlib.patches import Rectangle
 
+    tier = TIERS[index]
     node = observation.nodes[index] if observation is not None else None
-    computes = stages[1] > stages[0]
+    start, stop = stages
+    computes = stop > start
+    color, width = (BUSY, 2.5) if computes else (SOFT, 1)
+    box = Rectangle((left, 0.6), 1.4, 1.3, facecolor="white", edgecolor=color, linewidth=width)
+    axes.add_patch(box)
+
+    inner = left + 0.1
     reachable = node is None or node.reachable
-    axes.add_patch(
-        Rectangle(
-            (left, 0.6),
-            1.4,
-            1.3,
-            facecolor="white",
-            edgecolor=BUSY if computes else SOFT,
-            linewidth=2.5 if computes else 1,
-        )
-    )
-    axes.text(
-        left + 0.1, 1.62, tier if reachable else f"{tier}: no prediction", color=INK, fontsize=10
-    )
-    axes.text(
-        left + 0.1,
-        1.3,
-        f"stages {stages[0]}-{stages[1]}" if computes else "",
-        color=BUSY,
-        fontsize=8,
-    )
+    axes.text(inner, 1.62, tier if reachable else f"{tier}: no reply", color=INK, fontsize=10)
+    axes.text(inner, 1.3, f"stages {start}-{stop}" if computes else "", color=BUSY, fontsize=8)
+
     backlog_s = node.backlog_s if node is not None else 0.0
-    axes.add_patch(Rectangle((left + 0.1, 0.75), 1.2, 0.15, facecolor=IDLE))
-    axes.add_patch(
-        Rectangle((left + 0.1, 0.75), 1.2 * min(1.0, backlog_s / LONGEST_S), 0.15, facecolor=BUSY)
-    )
-    axes.text(left + 0.1, 0.98, f"queue {backlog_s * 1e3:.0f} ms", color=SOFT, fontsize=8)
+    fullness = min(1.0, backlog_s / LONGEST_S)
+    axes.add_patch(Rectangle((inner, 0.75), 1.2, 0.15, facecolor=IDLE))
+    axes.add_patch(Rectangle((inner, 0.75), 1.2 * fullness, 0.15, facecolor=BUSY))
+    axes.text(inner, 0.98, f"queue {backlog_s * 1e3:.0f} ms", color=SOFT, fontsize=8)
 
 
 def _draw_link(axes: Axes, left: float, observation: Observation | None, index: int) -> None:
-    """An arrow with the link's rate and its outstanding bytes."""
+    """Draw an arrow with a link's rate and its outstanding bytes."""
     axes.annotate(
         "", (left + 0.8, 1.25), (left, 1.25), arrowprops={"arrowstyle": "->", "color": SOFT}
     )
     if observation is not None:
         link = observation.links[index]
-        axes.text(
-            left + 0.4,
-            1.35,
-            f"{link.rate_bytes_per_s / 1e6:.2g} MB/s",
-            color=SOFT,
-            fontsize=8,
-            ha="center",
-        )
-        axes.text(
-            left + 0.4,
-            1.05,
-            f"{link.outstanding_bytes / 1e3:.0f} kB",
-            color=SOFT,
-            fontsize=8,
-            ha="center",
-        )
+        rate = f"{link.rate_bytes_per_s / 1e6:.2g} MB/s"
+        outstanding = f"{link.outstanding_bytes / 1e3:.0f} kB"
+        axes.text(left + 0.4, 1.35, rate, color=SOFT, fontsize=8, ha="center")
+        axes.text(left + 0.4, 1.05, outstanding, color=SOFT, fontsize=8, ha="center")

@@ -3,7 +3,8 @@
 A step decides one request, but that request ends several steps later. Reward shaping moves its cost
 to its decision:
 
-    shaped reward = reward + phi(next state) - phi(state)        phi = -(expected cost of the unfinished requests)
+    shaped reward = reward + phi(next state) - phi(state)
+    phi = -(expected cost of the unfinished requests)
 
 So a decision pays its predicted cost at once, and the end of the request corrects that. phi is 0
 before and after an episode, so the return does not change. `Rewards` does that for a single
@@ -54,13 +55,13 @@ class Rewards:
     ) -> None:
         self._predictor = Predictor(cost_model)
         self._price: OwnPrice = own_price or partial(price_terms, cost_model.objective)
-        miss_terms = self._price(
-            OutcomeQuantities(
-                Outcome(request_id=0, status="overload", deadline_s=cost_model.deadline_s)
-            )
-        )
+
+        missed = Outcome(request_id=0, status="overload", deadline_s=cost_model.deadline_s)
+        miss_terms = self._price(OutcomeQuantities(missed))
         self._miss_cost = float(sum(miss_terms.values()))
         self._terms = dict.fromkeys(miss_terms if own_price else TERMS, 0.0)
+        """The terms that every step reports, each with the value 0."""
+
         paths = zip(
             cost_model.exit_path_decision,
             cost_model.exit_path_exit,
@@ -72,13 +73,15 @@ class Rewards:
             for owner, exit, error in paths
             if expected_error
         }
+        """The expected error of each decision and exit. Where there is none, the label counts."""
         self._first_step_errors = cost_model.first_step_errors if expected_error else {}
         self.prepaid: dict[int, float] = {}
         """What each decided or ended request of the episode has paid in advance."""
 
     def predict_costs(self, raw: RawState, actions: NDArray[np.int64]) -> FloatArray:
-        """The expected costs [N] of the actions [N] of N requests, with the time that these have
-        already waited.
+        """Predict the costs [N] of the actions [N] of N requests.
+
+        The latency includes the time that the requests have already waited.
         """
         expected = self._predictor.compute_quantities(self._predictor.run_exit_paths(raw))
         expected = expected._replace(latency_s=expected.latency_s + raw.waited_s)
@@ -89,9 +92,15 @@ class Rewards:
     def charge(
         self, predicted: dict[int, float], step: SystemStep
     ) -> tuple[dict[int, float], dict[str, Any]]:
-        """What each request pays in a step, and the entries of the step's info about its reward.
+        """Charge the requests of one step.
 
-        `predicted`: what requests pay in advance, by their ids.
+        Args:
+            predicted: What requests pay in advance, by their ids.
+            step: The step, with the requests that have ended.
+
+        Returns:
+            What each request pays in this step, by its id, and the entries of the step's info about
+            the reward.
         """
         # A live request may be decided twice, or may have ended before its decision arrived.
         predicted = {key: cost for key, cost in predicted.items() if key not in self.prepaid}
@@ -104,17 +113,18 @@ class Rewards:
             slow_agent=-self._miss_cost * step.num_late,
         )
 
+        # A request that ends pays its real cost, and gets back what it has paid in advance.
         ended = list(map(self._measure, step.outcomes))
         for outcome, quantities in zip(step.outcomes, ended, strict=True):
-            for name, cost in {
-                **self._price(quantities),
-                "shaping": -self.prepaid.setdefault(outcome.request_id, 0.0),
-            }.items():
+            costs = dict(self._price(quantities))
+            costs["shaping"] = -self.prepaid.setdefault(outcome.request_id, 0.0)
+            for name, cost in costs.items():
                 terms[name] -= cost
                 charges[outcome.request_id] += cost
 
         cost_model = self._predictor.cost_model
         if cost_model.job is not None:
+            # If the workload has waited for the agent, a falling loss earns nothing.
             rewarded_drop = min(step.loss_drop, 0.0) if step.waited_s else step.loss_drop
             terms[TRAINING_TERM] = -price_job(cost_model.objective, JobProgress(rewarded_drop))
 
@@ -128,18 +138,18 @@ class Rewards:
         }
 
     def _measure(self, outcome: Outcome) -> OutcomeQuantities:
-        """A reused response, and that of a backup which is no action, always counts with its
-        measured error.
+        """Return the quantities of an ended request, with its expected error if that counts.
+
+        A reused response always counts with its measured error. So does that of a backup which is
+        no action.
         """
         if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
             return OutcomeQuantities(outcome)
+
+        decision = outcome.decision.to_candidate()
         if outcome.losses.endswith(CASCADE):
-            return OutcomeQuantities(
-                outcome, self._first_step_errors.get(outcome.decision.to_candidate())
-            )
-        return OutcomeQuantities(
-            outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit))
-        )
+            return OutcomeQuantities(outcome, self._first_step_errors.get(decision))
+        return OutcomeQuantities(outcome, self._errors.get((decision, outcome.exit)))
 
 
 class Prepayments:
@@ -161,6 +171,6 @@ class Prepayments:
         self.total = self.total + self._paid[places]
 
     def refund(self, envs: NDArray[np.int64], request_ids: NDArray[np.int64]) -> None:
-        """These n requests have ended, and pay their real cost instead. Both arrays are [n]."""
+        """Refund n requests that have ended, and so pay their real cost. Both arrays are [n]."""
         self._has_ended[envs, request_ids] = True
         self.total = self.total - np.bincount(envs, self._paid[envs, request_ids], len(self.total))

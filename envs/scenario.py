@@ -6,7 +6,7 @@ import hashlib
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -55,9 +55,7 @@ NO_TECHNIQUES = Techniques()
 
 
 class TrainingConfig(Config, kw_only=True):
-    """The length of the agent's training, its number of parallel environments, and the settings of
-    its algorithm.
-    """
+    """The agent's training: its length, parallel environments and hyperparameters."""
 
     timesteps: AtLeastOne | None = None
     """Steps of `drlctl train`.
@@ -91,8 +89,9 @@ class EvaluationConfig(Config, kw_only=True):
     Default: only on a virtual machine.
     """
     max_repeats: Count = 6
-    """Most episodes that may be repeated because of steal time. 0 also disables the repetition of a
-    disturbed profile.
+    """Most episodes that may be repeated because of steal time.
+
+    0 also disables the repetition of a disturbed profile.
     """
 
 
@@ -106,9 +105,11 @@ They were fitted together with the constants in envs/cost/delay_price.py.
 LoadFactors = tuple[
     NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative
 ]
-"""Of the extended queue price: the misses that it pays for a deadline's time on device, uplink and
-edge; the same three for each request in flight; and the weight of a predicted miss, which is
-neutral at 1.
+"""The seven constants of the extended queue price.
+
+The first three are the misses that it pays for a deadline's time on device, uplink and edge. The
+next three are the same for each request in flight. The last is the weight of a predicted miss,
+which is neutral at 1.
 """
 
 
@@ -118,18 +119,19 @@ class FleetFactors(Config):
     edge: NotNegative = 10.0
     """Factor on the time by which a request delays the jobs of other devices on the edge."""
     wan: NotNegative = 10.0
-    """Factor on the time by which a request delays the jobs of other devices on the link from the
-    edge to the cloud.
-    """
+    """Factor on the time by which a request delays other devices' jobs on the edge-cloud link."""
     cloud: NotNegative = 15.0
     """Factor on the time by which a request delays the jobs of other devices in the cloud."""
     margin: NotNegative = 0.06
-    """An offloaded request pays for the risk of a miss if it is expected to end within about this
-    share of its deadline.
+    """Safety margin of offloaded requests, as a share of the deadline.
+
+    A request pays for the risk of a miss if it is expected to end within about this margin.
     """
     first_margin: NotNegative = 0.0
-    """Extra margin for about the first ten requests of a device, because no price has risen yet if
-    all devices start together. It grows with the request rate of the other devices.
+    """Extra margin for about the first ten requests of a device.
+
+    It is needed because no price has risen yet if all devices start together. It grows with the
+    request rate of the other devices.
     """
 
 
@@ -137,23 +139,42 @@ class SiteConfig(Config, kw_only=True):
     """Services of the machines of a site. Simulators and environments have none."""
 
     discovery: bool = False
-    """Whether edges announce themselves by mDNS, so that devices find them at new addresses without
-    the controller. Both need the extra `mdns`.
+    """Whether edges announce themselves by mDNS.
+
+    Devices then find them at new addresses without the controller. Both need the extra `mdns`.
     """
     traces_url: Annotated[str, msgspec.Meta(pattern=r"^(https?://.+)?$")] = ""
-    """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP), like
-    http://127.0.0.1:4318. Devices need the extra `otel`. Default: no traces.
+    """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP).
+
+    An example is http://127.0.0.1:4318. Devices need the extra `otel`. Default: no traces.
     """
     max_traces_per_s: AtLeastOne = 5
     """Maximum traces per second and device: failed requests first, then the slowest."""
     max_drift: Annotated[float, msgspec.Meta(gt=1, le=1e9)] = 2.0
-    """Ratio of measured to expected times at which the queue-price heuristic takes over from a
-    trained policy; 1e9 for never.
+    """Ratio of measured to expected times at which a trained policy is replaced.
+
+    The queue-price heuristic then takes over. 1e9 stands for never.
     """
 
 
 class Scenario(Config, kw_only=True):
-    """The definition of one problem."""
+    """The definition of one problem: its machines, links, workload, model and objective.
+
+    The fields are the keys of a scenario file (docs/reference/scenario.md). Get a scenario from
+    `load_scenario`. It is immutable, so methods that change it return a copy.
+
+    Raises:
+        ValueError: A value is invalid, or values contradict each other.
+        InvalidDecision: A codec does not exist.
+
+    Example:
+        >>> import drlctl
+        >>> scenario = drlctl.load_scenario("congested")
+        >>> scenario.model, scenario.workload.deadline_s
+        ('digits-cnn', 0.2)
+        >>> scenario.stretch(2).workload.deadline_s
+        0.4
+    """
 
     name: str
     """Name of the scenario in tables, reports and bundles."""
@@ -172,8 +193,7 @@ class Scenario(Config, kw_only=True):
     other_models: tuple[str, ...] = ()
     """Further models that the same nodes serve."""
     codecs: tuple[str, ...] = DEFAULT_CODECS
-    """Codecs that a decision may choose for the links, if `[lossy]` allows them or they are
-    lossless.
+    """Codecs that a decision may choose for the links, if lossless or allowed by `[lossy]`.
 
     Images can be avif, jpeg or webp with a quality of 1 to 100, and `webp30/2` also halves both
     sides. A site replaces the default by jpeg75 and webp30.
@@ -201,7 +221,7 @@ class Scenario(Config, kw_only=True):
     They are tuned with `queue_factors`, unless either is set.
     """
     load_factors: LoadFactors | None = None
-    """Seven constants that make the queue price the extended rule.
+    """Seven constants that turn the queue price into the extended queue price.
 
     They are tuned with `queue_factors`, and kept if they save cost.
     """
@@ -225,23 +245,33 @@ class Scenario(Config, kw_only=True):
             find_codec(name)
         if self.job is not None:
             check_beside(self.job, self.fit)
-            if self.topology.num_devices > 1:
-                raise ValueError(
-                    "a scenario with [job] has one device with requests, got topology.num_devices"
-                    f" = {self.topology.num_devices}; set it to 1, or remove [job]"
-                )
-            if (
-                self.topology.has_named_nodes
-                or self.topology.cloud_uplink
-                or self.topology.routing not in ("price", "home")
-            ):
-                raise ValueError(
-                    "a scenario with [job] has the usual machines and no choice of routes; remove"
-                    " topology.devices, edges, cloud_uplink and routing"
-                )
+            self._check_topology_for_job()
+
+    def _check_topology_for_job(self) -> None:
+        """Raise ValueError for a topology on which no job can train beside the requests."""
+        topology = self.topology
+        if topology.num_devices > 1:
+            raise ValueError(
+                "a scenario with [job] has one device with requests, got topology.num_devices"
+                f" = {topology.num_devices}; set it to 1, or remove [job]"
+            )
+
+        has_choice_of_routes = topology.cloud_uplink or topology.routing not in ("price", "home")
+        if topology.has_named_nodes or has_choice_of_routes:
+            raise ValueError(
+                "a scenario with [job] has the usual machines and no choice of routes; remove"
+                " topology.devices, edges, cloud_uplink and routing"
+            )
 
     def check_usual_nodes(self, work: str) -> None:
-        """Raise InvalidConfig if the scenario names nodes, which `work` would ignore."""
+        """Check that the scenario names no nodes of its own.
+
+        Args:
+            work: The name of the work that would ignore such nodes, for the error message.
+
+        Raises:
+            InvalidConfig: The scenario has `[topology.devices]` or `[topology.edges]`.
+        """
         if self.topology.has_named_nodes:
             names = ", ".join((*self.topology.devices, *self.topology.edges))
             raise InvalidConfig(
@@ -271,7 +301,8 @@ class Scenario(Config, kw_only=True):
     @property
     def device_goals(self) -> DeviceGoals:
         """The goals with the limit on degraded responses."""
-        degrade = None if self.lossy.under_pressure is None else bool(self.lossy.under_pressure)
+        under_pressure = self.lossy.under_pressure
+        degrade = None if under_pressure is None else bool(under_pressure)
         return DeviceGoals(**asdict(self.goals), degrade=degrade, max_degraded=self.lossy.max_share)
 
     @property
@@ -281,10 +312,8 @@ class Scenario(Config, kw_only=True):
         An episode that is shorter than the goals' period gets a proportional share of the budgets.
         """
         goals = self.device_goals
-        share = min(
-            self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s,
-            1.0,
-        )
+        episode_s = self.workload.num_requests / compute_mean_rate_per_s(self.workload)
+        share = min(episode_s / goals.period_s, 1.0)
         budgets = {
             name: share * limit
             for name in ("traffic_bytes", "energy_joules")
@@ -317,13 +346,18 @@ class Scenario(Config, kw_only=True):
         return self.topology.num_devices * self.workload.num_requests
 
     def scale_episodes(self, num_episodes: int) -> int:
-        """Scale a number of episodes for one device to this scenario.
+        """Scale a number of episodes for one device to this scenario's number of devices.
 
-        A rule of thumb: divide by the root of the number of devices.
+        As a rule of thumb, it divides by the square root of the number of devices.
+
+        Args:
+            num_episodes: The number of episodes that one device would need.
+
+        Returns:
+            The scaled number, rounded up. Scaling never takes it below 2.
         """
-        return max(
-            min(num_episodes, 2), math.ceil(num_episodes / math.sqrt(self.topology.num_devices))
-        )
+        scaled = math.ceil(num_episodes / math.sqrt(self.topology.num_devices))
+        return max(min(num_episodes, 2), scaled)
 
     @property
     def trains_its_model(self) -> bool:
@@ -336,19 +370,30 @@ class Scenario(Config, kw_only=True):
         return (self.model, *self.other_models)
 
     def replace_model(self, model: str) -> Scenario:
-        """The same scenario with requests to another model."""
+        """Make a copy whose requests go to another model.
+
+        Args:
+            model: The name of that model.
+
+        Returns:
+            The scenario with this `model`, which is removed from `other_models`.
+        """
         others = tuple(name for name in self.other_models if name != model)
         return replace(self, model=model, other_models=others)
 
     def stretch(self, factor: float) -> Scenario:
-        """The same scenario for a model that takes `factor` times as long on every tier whose speed
-        is given.
+        """Make a copy for a slower model.
 
-        Periods and deadlines get longer by this factor; rates, and costs per second and per joule,
-        get smaller. Links stay as they are.
+        Args:
+            factor: How many times as long the model takes on every tier whose speed is given.
+
+        Returns:
+            A scenario whose periods and deadlines are longer by this factor. Its rates, and its
+            costs per second and per joule, are smaller by it. Links stay as they are.
         """
         if factor == 1:
             return self
+
         topology = self.topology
         tiers = {tier: topology.tier(tier) for tier in TIERS}
         slower = {
@@ -356,67 +401,94 @@ class Scenario(Config, kw_only=True):
             for name, tier in tiers.items()
             if tier.full_model_s is not None
         }
-        load: dict[str, Any] = {
-            name: replace(
-                config,
-                rate_per_s=config.rate_per_s / factor,
-                burst_rate_per_s=config.burst_rate_per_s / factor,
-                calm_s=config.calm_s * factor,
-                burst_s=config.burst_s * factor,
-            )
-            for name, config in (("workload", self.workload), ("background", self.background))
-        }
+
         limits_s = {"deadline_s": self.workload.deadline_s * factor}
         if self.workload.soft_slo:
             limits_s["timeout_s"] = self.workload.timeout_s * factor
+        workload = _stretch_arrivals(self.workload, factor)
+        background = _stretch_arrivals(self.background, factor)
+        workload = replace(workload, **limits_s)
 
-        load["workload"] = replace(load["workload"], **limits_s)
         weights = self.objective
         objective = replace(
             weights,
             latency_per_s=weights.latency_per_s / factor,
             energy_per_joule=weights.energy_per_joule / factor,
         )
-        return replace(self, topology=replace(topology, **slower), objective=objective, **load)
+        return replace(
+            self,
+            topology=replace(topology, **slower),
+            workload=workload,
+            background=background,
+            objective=objective,
+        )
 
     def replace_fit(self, job: FitJob) -> Scenario:
-        """The same scenario with another training job."""
+        """Make a copy with another training job.
+
+        Args:
+            job: The job, as in the table `[fit]`.
+
+        Returns:
+            The scenario with this job as its `fit`.
+        """
         return replace(self, fit=job)
 
     def hash_topology(self) -> str:
-        """SHA-256 of the settings that a measurement depends on: model, topology and codecs.
+        """Hash the settings that a profile's measurements depend on: model, topology and codecs.
 
         Settings of caches, filters and further edges do not count, because profiles are measured
         without them.
+
+        Returns:
+            The SHA-256 digest, in hexadecimal.
         """
-        if self.techniques.codecs != NO_TECHNIQUES.codecs:
-            codecs = [self.techniques.codecs]
-        else:
-            codecs = []
-        if self.techniques.image_codecs != NO_TECHNIQUES.image_codecs:
-            codecs.append(self.techniques.image_codecs)
+        techniques = self.techniques
+        codecs = []
+        if techniques.codecs != NO_TECHNIQUES.codecs:
+            codecs.append(techniques.codecs)
+        if techniques.image_codecs != NO_TECHNIQUES.image_codecs:
+            codecs.append(techniques.image_codecs)
 
-        topology = msgspec.to_builtins(self.topology, order="deterministic")
-        for tier in TIERS:  # a profile has the costs of one request alone
-            for name in UNPROFILED_TIER_KEYS:
-                del topology[tier][name]
-            # No measurement reaches higher limits.
-            topology[tier]["max_waiting"] = min(topology[tier]["max_waiting"], 256)
-
-        topology["max_in_flight"] = min(topology["max_in_flight"], 32)
-        for name in UNPROFILED_KEYS:
-            del topology[name]
-
-        for link in ("uplink", "wan"):
-            del topology[link]["loss"]
-            for rate in (topology[link]["rate"], topology[link]["down_rate"]):
-                if "path" in rate:
-                    # The digest must not depend on the folder.
-                    rate["path"] = Path(rate["path"]).name
-                    del rate["from_start"]
-
-        data = msgspec.json.encode([self.model, topology, *codecs])
+        data = msgspec.json.encode([self.model, _select_profiled_settings(self.topology), *codecs])
         return hashlib.sha256(data).hexdigest()
+
+
+_Load = TypeVar("_Load", WorkloadConfig, BackgroundConfig)
+
+
+def _stretch_arrivals(load: _Load, factor: float) -> _Load:
+    """Return the load with rates that are lower by `factor`, and periods that are longer by it."""
+    return replace(
+        load,
+        rate_per_s=load.rate_per_s / factor,
+        burst_rate_per_s=load.burst_rate_per_s / factor,
+        calm_s=load.calm_s * factor,
+        burst_s=load.burst_s * factor,
+    )
+
+
+def _select_profiled_settings(topology: Topology) -> dict[str, Any]:
+    """Return the topology as plain data, without what a profile does not depend on."""
+    settings: dict[str, Any] = msgspec.to_builtins(topology, order="deterministic")
+    for tier in TIERS:  # a profile has the costs of one request alone
+        for name in UNPROFILED_TIER_KEYS:
+            del settings[tier][name]
+        # No measurement reaches higher limits.
+        settings[tier]["max_waiting"] = min(settings[tier]["max_waiting"], 256)
+
+    settings["max_in_flight"] = min(settings["max_in_flight"], 32)
+    for name in UNPROFILED_KEYS:
+        del settings[name]
+
+    for link in ("uplink", "wan"):
+        del settings[link]["loss"]
+        for rate in (settings[link]["rate"], settings[link]["down_rate"]):
+            if "path" in rate:
+                # The digest must not depend on the folder.
+                rate["path"] = Path(rate["path"]).name
+                del rate["from_start"]
+    return settings
 
 
 def load_scenario(
@@ -424,22 +496,36 @@ def load_scenario(
 ) -> Scenario:
     """Load a built-in scenario by name, or a TOML file by path.
 
-    Paths in the file are relative to its folder.
-
-    With `extends = "congested"`, a file needs only the keys that differ from this built-in
-    scenario. `settings` then change further keys, as in `override_settings`.
+    Paths in a file are relative to its folder. With `extends = "congested"`, a file needs only the
+    keys that differ from this built-in scenario.
 
     A file may come from somebody else. So it can use only files in its own folder, and those that
     `allow` or the environment variable DRLCTL_ALLOW names.
 
-    Raises InvalidConfig with the wrong key and the allowed values, NotAllowed for other files.
+    Args:
+        name_or_path: The name of a built-in scenario, or the path of a TOML file.
+        allow: Further files and folders that the scenario may use.
+        settings: Changes such as `workload.rate_per_s=20`, as `--set` takes them. The last change
+            of a key counts. They may name any file, relative to the current folder.
+
+    Returns:
+        The scenario, with the settings applied.
+
+    Raises:
+        InvalidConfig: The scenario does not exist, or a key is wrong. The message names the key and
+            the allowed values.
+        NotAllowed: The scenario uses a file that it may not use.
+
+    Example:
+        >>> import drlctl
+        >>> scenario = drlctl.load_scenario("congested", settings=["workload.deadline_s=300ms"])
+        >>> scenario.workload.deadline_s
+        0.3
     """
     text = str(name_or_path)
     if text in list_shipped_scenarios():
-        return override_settings(
-            decode_scenario(_load_tables(SCENARIO_DIR / f"{text}.toml"), f"scenario {text}"),
-            settings,
-        )
+        tables = _load_tables(SCENARIO_DIR / f"{text}.toml")
+        return override_settings(decode_scenario(tables, f"scenario {text}"), settings)
 
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
@@ -455,12 +541,11 @@ def load_scenario(
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
-    """The scenario with changes like `workload.rate_per_s=20`, as `--set` takes them.
+    """Apply changes like `workload.rate_per_s=20`, as `--set` takes them, to a scenario.
 
-    The last change of a key counts.
+    The last change of a key counts. Settings come from the user, so they may name any file. Paths
+    are relative to the current folder.
 
-    Settings come from the user, so they may name any file. Paths are relative to the current
-    folder.
     Raises InvalidConfig with the wrong key and the allowed values.
     """
     if not settings:
@@ -472,9 +557,8 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
 
     for setting in settings:
         tables = merge_tables(tables, parse_setting(setting))
-    return locate_files(
-        decode_scenario(tables, f"scenario {scenario.name} with the given options"), Path.cwd()
-    )
+    changed = decode_scenario(tables, f"scenario {scenario.name} with the given options")
+    return locate_files(changed, Path.cwd())
 
 
 def read_scenario(path: Path) -> Scenario:
@@ -493,9 +577,9 @@ def _load_tables(path: Path) -> dict[str, Any]:
 
 
 def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
-    """All tables of a scenario.
+    """Merge a scenario's tables into those of the built-in scenario that it `extends`, if any.
 
-    With `extends`, the given ones change those of a shipped scenario. Raises InvalidConfig.
+    Raises InvalidConfig if there is no such scenario.
     """
     tables = dict(tables)
     base = tables.pop("extends", None)
@@ -510,7 +594,7 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
 
 
 def merge_tables(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """The base with all values of `changes`.
+    """Return `base` with all values of `changes`.
 
     Tables are merged, unless they are of another `kind`.
     """

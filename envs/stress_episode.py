@@ -1,5 +1,6 @@
-"""A scripted episode for any scenario: calm, a load spike, a shrinking link, an outage, and the
-recovery.
+"""A scripted episode for any scenario.
+
+Its phases are calm, a load spike, a shrinking link, an outage, and the recovery.
 """
 
 from __future__ import annotations
@@ -41,10 +42,8 @@ def write_stress_episode(
 ) -> Scenario:
     """Write traces of arrivals and uplink into `folder`, and return the scenario that replays them.
 
-    Raises OSError.
-
     The phases last as long as the scenario's requests take at its calm and burst rates. Within a
-    phase, arrivals are Poisson.
+    phase, arrivals are Poisson. Raises OSError.
     """
     load = scenario.workload
     lengths = np.array([phase.length for phase in PHASES])
@@ -53,9 +52,11 @@ def write_stress_episode(
     )
     lengths_s = lengths * load.num_requests / (lengths @ rates_per_s)
     bounds_s = np.cumsum([0, *lengths_s])
+
+    # Draw points on the scale of the expected number of requests so far, and map them to times.
     expected_counts = np.cumsum([0, *(lengths_s * rates_per_s)])
-    drawn = np.random.default_rng(seed).uniform(0, load.num_requests, load.num_requests)
-    arrivals_s = np.interp(np.sort(drawn), expected_counts, bounds_s).tolist()
+    counts = np.random.default_rng(seed).uniform(0, load.num_requests, load.num_requests)
+    arrivals_s = np.interp(np.sort(counts), expected_counts, bounds_s).tolist()
 
     arrivals = folder.resolve() / "arrivals-stress.csv"
     write_atomically(arrivals, "\n".join(map(str, [0, *arrivals_s])).encode())

@@ -1,5 +1,6 @@
-"""The interface between an environment and the system that executes its decisions, live or
-simulated.
+"""The interface between an environment and the system that executes its decisions.
+
+The system is either live nodes or a simulator.
 """
 
 from __future__ import annotations
@@ -22,8 +23,7 @@ class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a decision: the next request, and the outcomes since the last decision."""
 
     observation: Observation | None
-    """The next request that needs a decision; None after the last request of the episode has ended.
-    """
+    """The next request that needs a decision; None once the episode's last request has ended."""
     outcomes: tuple[Outcome, ...]
     """Requests that ended since the last step, in the order in which they ended."""
     loss_drop: float = 0.0
@@ -32,11 +32,11 @@ class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     An episode's values sum to its first loss minus its last.
     """
     waited_s: float = 0.0
-    """Time for which a live workload stood still since the last step, because the agent was late.
-    """
+    """Time for which a live workload has stood still for a late agent since the last step."""
     num_late: int = 0
-    """Requests since the last step that a late agent left to the device's fallback, or that were
-    unfinished when the workload paused.
+    """Number of requests that a late agent has affected since the last step.
+
+    They were left to the device's fallback, or were unfinished when the workload paused.
     """
 
 
@@ -51,9 +51,7 @@ class System(Protocol):
         """Start an episode with empty queues. `seed` determines arrivals, inputs and link rates."""
 
     def execute(self, decision: Decision) -> SystemStep:
-        """Execute a decision for the observed request, and wait for the next request that needs
-        one.
-        """
+        """Execute a decision for the observed request, and wait for the next request to decide."""
 
     def close(self) -> None:
         """Release all resources. Further calls do nothing."""
@@ -94,7 +92,8 @@ class TrainingSystem(System, Protocol):
     def reset(self, seed: int, *, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode with empty queues.
 
-        `tau` is the rule that sets the job's tau; None: decisions set it.
+        `tau` is the rule that sets the job's tau (local steps per round). Without it, the decisions
+        set the tau.
         """
 
     def job_report(self) -> JobReport | None:

@@ -21,14 +21,16 @@ Their inputs come from the test split, and those of training episodes from the v
 """
 
 REQUEST_MEASUREMENTS = (
-    "device_backlog", "edge_backlog", "cloud_backlog", "uplink_queue", "wan_queue", "uplink_delay", "wan_delay", "edge_age", "cloud_age",
-    "deadline", "uplink_overdue", "mean_edge_backlog", "uplink_log_rate", "wan_log_rate", "uplink_age", "edge_reachable",
-    "cloud_reachable", "device_num_own", "edge_num_own", "edge_num_waiting", "num_in_flight", "arrivals", "uplink_trend", "uplink_spread",
-    "log_gap", "arrival_trend", "neighbours_load", "mean_neighbours_load",
+    "device_backlog", "edge_backlog", "cloud_backlog", "uplink_queue", "wan_queue", "uplink_delay",
+    "wan_delay", "edge_age", "cloud_age", "deadline", "uplink_overdue", "mean_edge_backlog",
+    "uplink_log_rate", "wan_log_rate", "uplink_age", "edge_reachable", "cloud_reachable",
+    "device_num_own", "edge_num_own", "edge_num_waiting", "num_in_flight", "arrivals",
+    "uplink_trend", "uplink_spread", "log_gap", "arrival_trend", "neighbours_load",
+    "mean_neighbours_load",
 )  # fmt: skip
 JOB_MEASUREMENTS = (
-    "uplink_log_rate", "job_rounds", "job_log_tau", "job_steps", "job_since", "job_round", "job_log_loss", "job_drop", "job_drift",
-    "job_outstanding", "job_due",
+    "uplink_log_rate", "job_rounds", "job_log_tau", "job_steps", "job_since", "job_round",
+    "job_log_loss", "job_drop", "job_drift", "job_outstanding", "job_due",
 )  # fmt: skip
 """Names of features (envs/features/), in the order of an observation."""
 

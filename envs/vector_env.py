@@ -49,14 +49,16 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     Every request takes one step here. That includes those that the device serves or rejects without
     a decision, which `OffloadEnv` leaves out. The action has no effect on them.
 
-    | infos | Contents, arrays `(N,)` |
-    |---|---|
-    | `is_replaced` | whether the action broke a rule of the owner, so that the nearest allowed one was carried out |
-    | `num_ended` | requests that ended in this step |
-    | `num_answered` | those of them that were on time |
-    | `costs` | a dictionary with the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules` |
-    | `loss_drop` | decrease of the training job's loss in this step |
-    | `job_reward` | the part of the reward for `loss_drop` |
+    The values of `infos` are arrays `(N,)`:
+
+    - `is_replaced`: whether the action broke a rule of the owner, so that the nearest allowed one
+      was carried out.
+    - `num_ended`: the requests that ended in this step.
+    - `num_answered`: those of them that were on time.
+    - `costs`: a dictionary with the sums of their `miss`, `error`, `uplink_bytes` and
+      `energy_joules`.
+    - `loss_drop`: the decrease of the training job's loss in this step.
+    - `job_reward`: the part of the reward for `loss_drop`.
 
     `raw` has the observations in physical units, and `ended` the requests that ended in the last
     step, with their cost by term.
@@ -86,11 +88,11 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         varied_share: float = 0.0,
         autoreset_mode: AutoresetMode | str = AutoresetMode.NEXT_STEP,
     ) -> None:
-        """`make_sim` describes the options.
+        """Make N environments. `make_sim` describes the options that all environments take.
 
-        `pool_size`, `varied_share` and the errors are `VectorSim`'s.
+        `pool_size`, `varied_share` and the errors are those of `VectorSim`.
 
-        `looks_ahead`: whether shaping takes the cost of unfinished requests from a copy of the
+        With `looks_ahead`, shaping takes the cost of unfinished requests from a copy of the
         simulation, and not from a prediction. The return stays the same, but no other environment
         has these rewards. `drlctl train` uses them.
         """
@@ -121,12 +123,15 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self._rules = OwnerRules(self.cost_model)
         self._rewards = Rewards(self.cost_model, own_price, expected_error=expected_error)
         self._view = make_view(self.cost_model, view)
+
         self.single_observation_space = self._view.space
         self.single_action_space = make_action_space(self.cost_model, view)
         self.observation_space = batch_space(self.single_observation_space, num_envs)
         self.action_space = batch_space(self.single_action_space, num_envs)
+
         self._observation: FeatureDict = {}
         self._pending_cost: npt.NDArray[Any] | float = 0.0
+        """[N] what shaping has charged the unfinished requests so far."""
         self._next_episodes: RawState | None = None
         """After the last step of the episodes: the first observations of the next ones."""
 
@@ -147,63 +152,55 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             super().reset(seed=int(seed))
             seeds = [int(seed) + index for index in range(self.num_envs)]
         else:
-            given = [None] * self.num_envs if seed is None else seed
-            if len(given) != self.num_envs:
-                raise InvalidInput(
-                    f"expected one seed, or one for each of the {self.num_envs} environments, got"
-                    f" {len(given)}"
-                )
-            seeds = [
-                int(self.np_random.integers(2**31)) if one is None else int(one) for one in given
-            ]
-            if any(one is not None for one in given):
-                self.np_random = np.random.default_rng(seeds)
+            seeds = self._complete_seeds([None] * self.num_envs if seed is None else seed)
         return self._begin(self.sim.reset(seeds)), {}
 
-    def step(self, actions: npt.NDArray[np.int64]) -> VectorStep:
-        """Decide one request in every environment: `actions` int [N], or [N, 2] with a training
-        job.
+    def _complete_seeds(self, given: Sequence[int | None]) -> list[int]:
+        """Draw the seeds that are None. If any is given, reseed the generator from all of them."""
+        if len(given) != self.num_envs:
+            raise InvalidInput(
+                f"expected one seed, or one for each of the {self.num_envs} environments, got"
+                f" {len(given)}"
+            )
 
-        Raises InvalidDecision.
+        seeds = [int(self.np_random.integers(2**31)) if one is None else int(one) for one in given]
+        if any(one is not None for one in given):
+            self.np_random = np.random.default_rng(seeds)
+        return seeds
+
+    def step(self, actions: npt.NDArray[np.int64]) -> VectorStep:
+        """Decide one request in every environment.
+
+        `actions` is int [N], or [N, 2] with a training job. Raises InvalidDecision for actions
+        outside the space.
         """
         actions = check_action(self.action_space, actions)
         nowhere = np.zeros(self.num_envs, np.bool_)
-        if self._next_episodes is not None:
-            return (
-                self._begin(self._next_episodes),
-                np.zeros(self.num_envs),
-                nowhere,
-                nowhere.copy(),
-                {},
-            )
+        if self._next_episodes is not None:  # the last step has ended the episodes
+            observation = self._begin(self._next_episodes)
+            return observation, np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
 
         chosen, *tau_rows = np.atleast_2d(actions.T)
         allowed = self._rules.enforce(self.raw, chosen, self.features.mask)
         if self._prepays:
-            self._prepayments.add(
-                self.sim.request_ids, self._rewards.predict_costs(self.raw, allowed)
-            )
+            predicted = self._rewards.predict_costs(self.raw, allowed)
+            self._prepayments.add(self.sim.request_ids, predicted)
 
         step = self.sim.step(allowed, *tau_rows)
         self.ended = step.ended
-        costs = {
-            name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs)
-            for name in CONSTRAINED
-        }
         infos: dict[str, Any] = {
             "is_replaced": allowed != chosen,
-            "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
-            "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(
-                np.int64
-            ),
-            "costs": _add_masks(costs, ~nowhere),
+            **self._count(step.ended),
             "loss_drop": step.loss_drop,
             "job_reward": step.job_reward,
         }
+
+        # Reward shaping, as in envs/rewards.py.
         is_over = step.done.any()
         pending_cost = 0.0 if is_over else self._update_pending_cost(step.ended)
-        rewards = step.reward + self._pending_cost - pending_cost  # as in envs/rewards.py
+        rewards = step.reward + self._pending_cost - pending_cost
         self._pending_cost = pending_cost
+
         if not is_over:
             self._observation = self._encode(step.raw)
         elif self.metadata["autoreset_mode"] == AutoresetMode.NEXT_STEP:
@@ -213,14 +210,28 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             self._begin(step.raw)
         return self._observation, rewards, step.done, nowhere, _add_masks(infos, ~nowhere)
 
+    def _count(self, ended: EndedBatch) -> dict[str, Any]:
+        """Count each environment's ended requests and sum their costs, for the step's infos."""
+        num_answered = np.bincount(ended.env, ended.answered, self.num_envs)
+        costs = {
+            name: np.bincount(ended.env, getattr(ended.quantities, name), self.num_envs)
+            for name in CONSTRAINED
+        }
+        return {
+            "num_ended": np.bincount(ended.env, minlength=self.num_envs),
+            "num_answered": num_answered.astype(np.int64),
+            "costs": _add_masks(costs, np.ones(self.num_envs, np.bool_)),
+        }
+
     def _update_pending_cost(self, ended: EndedBatch) -> npt.NDArray[Any]:
-        """[N] what the unfinished requests have been charged so far."""
+        """Settle the ended requests, and return what the unfinished ones have been charged, [N]."""
         if self._looks_ahead:
             return self.sim.pending_cost
         self._prepayments.refund(ended.env, ended.request)
         return self._prepayments.total
 
     def _begin(self, raw: RawState) -> FeatureDict:
+        """Start new episodes from their first observations, and return the features of those."""
         self._prepayments = Prepayments(self.num_envs, self.scenario.num_requests)
         self._pending_cost = 0.0
         self._next_episodes = None
@@ -242,7 +253,5 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
 
 def _add_masks(infos: dict[str, Any], mask: npt.NDArray[np.bool_]) -> dict[str, Any]:
-    """Gymnasium's wrappers expect `_key` beside each key, which tells the environments that have
-    it.
-    """
+    """Add `_key` beside each key, which tells Gymnasium's wrappers which environments have it."""
     return infos | {f"_{key}": mask for key in infos}

@@ -40,27 +40,32 @@ class WorkloadConfig(Config, kw_only=True):
     burst_s: Positive = 1.0
     """Mean length of a burst."""
     deadline_s: Positive = 0.3
-    """Time limit of every request, from its arrival. On a site, and with `soft_slo`, it is the
-    latency SLO: a later response is delivered, and counts as a miss. Otherwise it is hard.
+    """Time limit of every request, from its arrival.
+
+    On a site, and with `soft_slo`, it is the latency SLO: a later response is delivered, and counts
+    as a miss. Otherwise it is hard.
     """
     timeout_s: Positive = 30.0
-    """On a site, and with `soft_slo`, the time after which a request without a deadline of its own
-    fails. If a site's `deadline_s` is longer, that applies.
+    """Time after which a request without a deadline of its own fails.
+
+    It applies on a site, and with `soft_slo`. If a site's `deadline_s` is longer, that applies.
     """
     max_similarity: Fraction = 1.0
-    """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data
-    that leave the device. 0 keeps everything on the device, 1 is no limit. Partition points exceed
-    every limit until a release or `drlctl profile --privacy` has measured them.
+    """Privacy limit, from 0, which keeps everything on the device, to 1, which is no limit.
+
+    It is the highest structural similarity (SSIM) of an image reconstructed from the data that
+    leave the device. Partition points exceed every limit until a release or `drlctl profile
+    --privacy` has measured them.
     """
     inputs: InputsConfig = InputsConfig()
     """Images that the requests carry."""
     arrivals: FilePath = ""
-    """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps
-    in its first column.
+    """CSV file, maybe gzipped, with measured arrival times to replay.
 
-    Each device begins at a random line. All gaps are scaled by one factor, so that the mean rate is
-    that of the keys above. With the header `time_s,device`, each device has its own lines, and all
-    begin equally long before their last. Default: times are drawn.
+    Its first column has seconds or ISO timestamps. Each device begins at a random line. All gaps
+    are scaled by one factor, so that the mean rate is that of the keys above. With the header
+    `time_s,device`, each device has its own lines, and all begin equally long before their last.
+    Default: times are drawn.
     """
     arrivals_from_start: bool = False
     """Whether every episode begins at the first line of `arrivals`."""
@@ -116,9 +121,8 @@ class BackgroundConfig(Config, kw_only=True):
 
 def compute_mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
     """Requests per second over calm periods and bursts."""
-    return (load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s) / (
-        load.calm_s + load.burst_s
-    )
+    per_cycle = load.rate_per_s * load.calm_s + load.burst_rate_per_s * load.burst_s
+    return per_cycle / (load.calm_s + load.burst_s)
 
 
 class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
@@ -180,12 +184,11 @@ def draw_all_requests(
     config: WorkloadConfig, seed: int, num_examples: int, num_devices: int
 ) -> DrawnRequests:
     """Draw the requests of all devices."""
-    drawn = [draw_requests(config, seed, num_examples, device) for device in range(num_devices)]
+    devices = [draw_requests(config, seed, num_examples, device) for device in range(num_devices)]
     return DrawnRequests(
-        **{
-            name: np.concatenate([getattr(one, name) for one in drawn])
-            for name in DrawnRequests.__struct_fields__
-        }
+        arrival_s=np.concatenate([each.arrival_s for each in devices]),
+        example=np.concatenate([each.example for each in devices]),
+        perturbed=np.concatenate([each.perturbed for each in devices]),
     )
 
 
@@ -212,11 +215,11 @@ def _draw_modulated_arrivals(
     count: int | None = None,
     until_s: float = np.inf,
 ) -> np.ndarray:
-    """Draw a Markov-modulated Poisson process that starts in the calm state: `count` arrivals, or
-    those before `until_s`.
+    """Draw `count` arrivals of a Markov-modulated Poisson process, or those before `until_s`.
 
-    The length of a period is exponential. Its number of arrivals is Poisson, and they are uniform
-    in the period.
+    The process starts in the calm state. The length of a period is exponential. Its number of
+    arrivals is Poisson, and they are uniform in the period.
+
     Source: Fischer & Meier-Hellstern, Performance Evaluation 1993, section 1.
     """
     periods: list[np.ndarray] = []

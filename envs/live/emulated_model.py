@@ -19,8 +19,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
-from drlctl.runtime.messages import TIERS
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo, load_manifest, write_manifest
+from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.models.folders import ensure_folder, name_folder
 from drlctl.runtime.profiling.profile import Profile
@@ -37,22 +37,9 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
     tier = next((tier for tier in TIERS if scenario.topology.tier(tier).emulated), None)
     if profile is None or tier is None:
         return source, *others
+
     manifest = load_manifest(source)
-    full = profile.variants[profile.full_variant]
-    scale = manifest.full_reference_s / full.sum_whole_s(tier)
-    changed = {}
-    for name, info in profile.variants.items():
-        stages_s, heads_s = (
-            tuple(round(scale * time_s, 9) for time_s in part[tier])
-            for part in (info.stage_s, info.head_s)
-        )
-        own = manifest.variants[name]
-        if not np.allclose(stages_s + heads_s, own.stage_reference_s + own.head_reference_s):
-            changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
-        if scenario.workload.max_similarity < 1 and not own.reconstruction_ssim:
-            changed[name] = replace(
-                changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim
-            )
+    changed = _adapt_variants(manifest, scenario, profile, tier)
     evidence = None if profile.evidence is None else manifest.evidence
     if not changed and evidence == manifest.evidence:
         return source, *others
@@ -62,10 +49,31 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
         shutil.copytree(source, target, dirs_exist_ok=True)
         write_manifest(manifest, target)
 
-    copy = name_folder(
-        get_cache_dir() / "emulated",
-        manifest.model,
-        hashlib.sha256(msgspec.json.encode(manifest)).hexdigest(),
-    )
+    digest = hashlib.sha256(msgspec.json.encode(manifest)).hexdigest()
+    copy = name_folder(get_cache_dir() / "emulated", manifest.model, digest)
     ensure_folder(copy, write)
     return copy, *others
+
+
+def _adapt_variants(
+    manifest: Manifest, scenario: Scenario, profile: Profile, tier: Tier
+) -> dict[str, VariantInfo]:
+    """Give the model's variants the proportions of the profile's times on this tier.
+
+    Under a privacy limit, those without privacy measurements also get the profile's. Returns only
+    the variants that change.
+    """
+    full = profile.variants[profile.full_variant]
+    scale = manifest.full_reference_s / full.sum_whole_s(tier)
+    changed = {}
+    for name, info in profile.variants.items():
+        stages_s = tuple(round(scale * time_s, 9) for time_s in info.stage_s[tier])
+        heads_s = tuple(round(scale * time_s, 9) for time_s in info.head_s[tier])
+        own = manifest.variants[name]
+        if not np.allclose(stages_s + heads_s, own.stage_reference_s + own.head_reference_s):
+            changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
+        if scenario.workload.max_similarity < 1 and not own.reconstruction_ssim:
+            changed[name] = replace(
+                changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim
+            )
+    return changed

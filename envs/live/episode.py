@@ -1,5 +1,6 @@
-"""The schedule of a live episode: which requests are due, which wait for the agent, and how long
-the workload has waited.
+"""The schedule of a live episode.
+
+It knows which requests are due, which wait for the agent, and how long the workload has waited.
 
 A device waits for a decision only for `topology.decision_budget_s`. If the agent takes longer, a
 workload that waits does this:
@@ -54,14 +55,14 @@ class _Question(NamedTuple):
     observation: Observation
     """Its `request_id` is the request's index in the episode."""
     request_id: int
-    """The device's id, which the prediction must repeat."""
+    """The device's id, which the message with the decision must repeat."""
     at_s: float
 
 
 class LiveEpisode:
     """The schedule and the progress of a running episode.
 
-    `waits`: whether the workload waits for a late agent.
+    With `waits`, the workload waits for a late agent.
     """
 
     def __init__(
@@ -110,7 +111,7 @@ class LiveEpisode:
         self._is_stopped = False
         self._waited_s = 0.0
         self._timely: set[int] = set()
-        """Requests whose decision was sent in time."""
+        """Requests whose decision was sent on time."""
         self._num_late = 0
 
     @property
@@ -135,8 +136,9 @@ class LiveEpisode:
     # ------------------------------------------------------------ sending
 
     def find_next_at_s(self) -> float:
-        """Time of the next message on the caller's clock; minus infinity if the workload can
-        resume, infinity if nothing is due.
+        """Return the time of the next message on the caller's clock.
+
+        It is minus infinity if a stopped workload can resume, and infinity if nothing is due.
         """
         if self._is_stopped:
             if self._can_resume():
@@ -145,7 +147,7 @@ class LiveEpisode:
         return min(self._get_next_request_s(), self._get_next_background_s())
 
     def take_request(self, at_s: float) -> DueRequest | None:
-        """The next request that is due, if any."""
+        """Take the next request that is due at `at_s`, if any, and count it as sent."""
         self._stop_if_late(at_s)
         if self._is_stopped or self._get_next_request_s() > at_s:
             return None
@@ -163,7 +165,7 @@ class LiveEpisode:
         return due
 
     def take_background(self, at_s: float) -> int | None:
-        """The index of the next background request that is due, if any."""
+        """Take the next background request that is due at `at_s`, if any, and return its index."""
         if self._is_stopped or self._get_next_background_s() > at_s:
             return None
         self._next_background += 1
@@ -209,7 +211,7 @@ class LiveEpisode:
         if index in self._withdrawn:
             return None
 
-        # After a timely decision, it is a failover.
+        # If the fallback has decided after a timely decision, that is a failover.
         if decided_by == "fallback" and index not in self._timely:
             self._num_late += 1
         return index
@@ -222,7 +224,7 @@ class LiveEpisode:
         return self._asked is not None
 
     def ask(self, at_s: float) -> Observation | None:
-        """Hand out the observation of the oldest request for which the device still waits, if any."""
+        """Hand out the observation of the oldest request that the device still awaits, if any."""
         self._stop_if_late(at_s)
         self._asked = None
         while self._questions and self._asked is None:
@@ -234,9 +236,9 @@ class LiveEpisode:
         return self._asked.observation
 
     def decide(self, decision: Decision, at_s: float) -> Decided | None:
-        """The message with the agent's decision.
+        """Record the agent's decision, and return the message for the device.
 
-        None if the request was withdrawn; the decision is then sent with its repetition.
+        Returns None if the request was withdrawn. The decision is then sent with its repetition.
         """
         self._stop_if_late(at_s)
         assert self._asked is not None, "see awaits_decision"
@@ -258,8 +260,9 @@ class LiveEpisode:
         return at_s - question.at_s > TIMELY_SHARE * self._budget_s
 
     def _stop_if_late(self, at_s: float) -> None:
-        """Stop a workload that waits, and withdraw its undecided requests, if a question has been
-        open for too long.
+        """Stop a workload that waits if a question has been open for too long.
+
+        That withdraws its undecided requests.
         """
         if not self._waits or self._is_stopped:
             return

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.inputs import perturb_image
 from drlctl.envs.live.emulated_model import ensure_emulated_models
-from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
+from drlctl.envs.live.episode import EPISODE_BITS, DueRequest, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, build_job_access, make_live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
@@ -88,21 +88,41 @@ class LiveSystem:
     """
 
     def __init__(
-        self, scenario: Scenario, device_address: str, edge_address: str, manifest: Manifest, examples: Examples,
-        *, profile: Profile | None = None, nodes: RunningNodes | None = None, job: LiveJob | None = None,
-        other_devices: Sequence[LiveSystem] = (), guest_requests: DrawnRequests | None = None, waits: bool = False,
-        index: int = 0, keys: str = "",
-    ) -> None:  # fmt: skip
-        """`job` runs beside the requests of every episode.
+        self,
+        scenario: Scenario,
+        device_address: str,
+        edge_address: str,
+        manifest: Manifest,
+        examples: Examples,
+        *,
+        profile: Profile | None = None,
+        nodes: RunningNodes | None = None,
+        job: LiveJob | None = None,
+        other_devices: Sequence[LiveSystem] = (),
+        guest_requests: DrawnRequests | None = None,
+        waits: bool = False,
+        index: int = 0,
+        keys: str = "",
+    ) -> None:
+        """Open the sockets and start the thread.
 
         Closing the system also ends `job`, `nodes` and `other_devices`.
 
-        `edge_address` receives the background load; empty for none. `keys`: the folder of the
-        keyring for the sockets.
-        `guest_requests`: fixed requests for each episode. They make this system a guest on nodes
-        that also serve others. A guest's requests neither use, fill nor empty a cache.
-        `waits`: whether the workload waits for a late agent. `index`: the device's index; each
-        device has its own requests.
+        Args:
+            scenario: The workload and the topology.
+            device_address: The device that receives the requests.
+            edge_address: The edge that receives the background load; empty for none.
+            manifest: The model that the requests use.
+            examples: The inputs of the requests, and their labels.
+            profile: The source of each outcome's leakage. By default, that is the device.
+            nodes: The processes of the nodes, if this system owns them.
+            job: A training job that runs beside the requests of every episode.
+            other_devices: The systems of other devices on the same nodes.
+            guest_requests: Fixed requests for each episode. They make this system a guest on nodes
+                that also serve others. A guest's requests neither use, fill nor empty a cache.
+            waits: Whether the workload waits for a late agent.
+            index: The device's index. Each device has its own requests.
+            keys: The folder of the keyring for the sockets.
         """
         self._guest_requests = guest_requests
         self._is_guest = guest_requests is not None
@@ -116,18 +136,20 @@ class LiveSystem:
         self._examples = examples
         self._profile = profile
         self._nodes = nodes
+
         self._wants_objects = manifest.is_detector
         kind = KINDS[BOXES] if manifest.is_detector else make_prediction_kind(manifest)
-        self._judged_kind = (
-            kind if manifest.prediction_type != CLASS and examples.has_labels else None
-        )
-        """The kind of prediction, if judging it needs the output tensors; None for classes and for
-        examples without labels.
+        needs_output = manifest.prediction_type != CLASS and examples.has_labels
+        self._judged_kind = kind if needs_output else None
+        """The kind of prediction, if judging it needs the output tensors.
+
+        It is None for classes, and for examples without labels.
         """
         self._version = manifest.version
         self._background = make_background_decision(
             scenario.background, manifest.model, manifest.exit_ends
         )
+
         self._changed = threading.Condition()
         self._ended: deque[Outcome] = deque()
         self._orders: deque[Decided | _EpisodeOrder] = deque()
@@ -140,20 +162,18 @@ class LiveSystem:
         self._number = secrets.randbits(EPISODE_BITS)
         """The number of the latest episode, which is a part of its requests' ids."""
         self._closing = False
+
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
             self._device = self._context.open_dealer(device_address)
             stack.callback(self._device.close)
-            self._edge = (
-                stack.enter_context(closing(self._context.open_dealer(edge_address)))
-                if edge_address
-                else None
-            )
+            self._edge: Dealer | None = None
+            if edge_address:
+                self._edge = stack.enter_context(closing(self._context.open_dealer(edge_address)))
             self._waker = Waker()
             stack.callback(self._waker.close)
-            self._poller = Poller(
-                [self._device, self._waker, *([self._edge] if self._edge is not None else [])]
-            )
+            edges = [] if self._edge is None else [self._edge]
+            self._poller = Poller([self._device, self._waker, *edges])
             self._stack = stack.pop_all()
 
         self._thread = threading.Thread(target=self._run, name="live-system", daemon=True)
@@ -164,9 +184,10 @@ class LiveSystem:
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode.
 
-        `tau`: the rule that sets the training job's tau; None: the job's own rule. On a busy host
-        the device's fallback may decide all requests before this process runs. Then the episode
-        starts again, at most MAX_STARTS times in all.
+        `tau` is the rule that sets the training job's tau, by default the job's own rule.
+
+        On a busy host the device's fallback may decide all requests before this process runs. Then
+        the episode starts again, at most MAX_STARTS times in all.
         """
         for _ in range(MAX_STARTS - 1):
             step = self._begin(seed, tau)
@@ -180,8 +201,9 @@ class LiveSystem:
     def play(
         self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None
     ) -> SystemStep:
-        """Run a whole episode in which the device's released policy decides, and return all
-        outcomes.
+        """Run a whole episode in which the device's released policy decides.
+
+        Returns all outcomes. `tau` is as for `reset`, and `count` as for `wait`.
         """
         return self._begin(seed, tau, decides=False, count=count)
 
@@ -193,6 +215,7 @@ class LiveSystem:
         decides: bool = True,
         count: Callable[[int], None] | None = None,
     ) -> SystemStep:
+        """Start an episode, and `wait`. With `decides`, this process decides its requests."""
         if self._is_guest:
             self._drain()
         start = StartEpisode(
@@ -201,14 +224,15 @@ class LiveSystem:
         with self._changed:
             self._raise_if_failed()
             # Go on from the last episode's own number, because each resume has raised it.
-            self._number = (
-                (self._episode.number if self._episode is not None else self._number) + 1
-            ) % (1 << EPISODE_BITS)
+            if self._episode is not None:
+                self._number = self._episode.number
+            self._number = (self._number + 1) % (1 << EPISODE_BITS)
             self._episode = self._started_seed = None  # an abandoned episode sends no more requests
 
-        requests = self._guest_requests or draw_requests(
-            self.scenario.workload, seed, len(self._examples.labels), self._index
-        )
+        requests = self._guest_requests
+        if requests is None:
+            num_examples = len(self._examples.labels)
+            requests = draw_requests(self.scenario.workload, seed, num_examples, self._index)
         episode = LiveEpisode(self.scenario, seed, self._number, requests, waits=self._waits)
         if self.job is not None:
             self.job.begin(self._number, tau)
@@ -222,9 +246,7 @@ class LiveSystem:
         return self.wait(count)
 
     def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
-        """Give the job's other clients the uplinks of this seed, so that all policies have the same
-        ones.
-        """
+        """Give the job's other clients this seed's uplinks, so that all policies get the same."""
         for place in job.places.values():
             if place.client > 0:
                 with Session(self._context, place.address) as device:
@@ -251,8 +273,9 @@ class LiveSystem:
         )
 
     def execute(self, decision: Decision) -> SystemStep:
-        """Send the decision for the observed request to the device, and wait for the next request
-        or the end of the episode.
+        """Send the decision for the observed request to the device.
+
+        It then waits for the next request that needs a decision, or for the end of the episode.
         """
         with self._changed:
             if self._episode is None or not self._episode.awaits_decision:
@@ -265,7 +288,7 @@ class LiveSystem:
     def wait(self, count: Callable[[int], None] | None = None) -> SystemStep:
         """Wait until a request needs a decision or the episode is over.
 
-        `count` gets the number of outcomes meanwhile.
+        Meanwhile, `count` is called with the number of outcomes so far.
 
         Raises SystemFailure if no outcome arrives for a request's timeout plus RESPONSE_S.
         """
@@ -274,30 +297,35 @@ class LiveSystem:
             if episode is None:
                 raise SystemFailure("no episode runs; call reset first")
 
-            workload = self.scenario.workload
-            patience_s = workload.deadline_s + workload.grace_s + RESPONSE_S
-            last_s = time.perf_counter()
-            seen = episode.num_events
+            last_event_s = time.perf_counter()
+            num_events = episode.num_events
             while True:
                 self._raise_if_failed()
                 observation = episode.ask(time.perf_counter())
                 if observation is not None or episode.over:
                     return self._make_step(observation, episode)
-                if episode.num_events != seen:
-                    last_s = time.perf_counter()
-                    seen = episode.num_events
+
+                if episode.num_events != num_events:
+                    last_event_s = time.perf_counter()
+                    num_events = episode.num_events
                     if count is not None:
                         count(len(self._ended))
-                due_s = episode.find_next_at_s()
-                # Silence counts from the last event, but not before the next request is due.
-                quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
-                if quiet_s > patience_s:
-                    raise SystemFailure(
-                        "requests have no outcome, and the nodes have sent nothing for"
-                        f" {quiet_s:.1f} s"
-                    )
+
+                self._raise_if_silent(episode, last_event_s)
                 if not self._changed.wait(1.0) and self._nodes is not None:
                     self._nodes.check()
+
+    def _raise_if_silent(self, episode: LiveEpisode, last_event_s: float) -> None:
+        """Raise SystemFailure if nothing has happened for a request's timeout plus RESPONSE_S."""
+        # Silence counts from the last event, but not before the next request is due.
+        due_s = episode.find_next_at_s()
+        quiet_s = time.perf_counter() - max(last_event_s, due_s if np.isfinite(due_s) else 0.0)
+
+        workload = self.scenario.workload
+        if quiet_s > workload.deadline_s + workload.grace_s + RESPONSE_S:
+            raise SystemFailure(
+                f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s"
+            )
 
     def _make_step(self, observation: Observation | None, episode: LiveEpisode) -> SystemStep:
         outcomes = tuple(self._ended)
@@ -352,6 +380,7 @@ class LiveSystem:
                 self._changed.notify_all()
 
     def _run_once(self) -> None:
+        """Wait for a message or for the next due request, and then send and receive."""
         with self._changed:
             due_s = self._episode.find_next_at_s() if self._episode is not None else np.inf
         rest_s = due_s - time.perf_counter()
@@ -369,23 +398,27 @@ class LiveSystem:
         self._receive()
 
     def _execute_order(self, order: Decided | _EpisodeOrder) -> None:
+        """Send a decision to the device, or start an episode on the nodes."""
         if isinstance(order, Decided):
             self._device.send(to_frames(order))
-        else:
-            self._send(self._device, to_frames(order.start))
-            # Drops background requests of the last episode that still wait there.
-            if len(order.episode.background_s):
-                self._send(self._edge, to_frames(order.start))
-            order.episode.zero_s = time.perf_counter() + order.start.starts_in_s
-            with self._changed:
-                self._ended.clear()
-                self._episode = order.episode
-                # The upstream nodes may be cut off, and requests arrive all the same.
-                if self._is_guest:
-                    self._started_seed = order.start.seed
-                    self._changed.notify_all()
+            return
+
+        self._send(self._device, to_frames(order.start))
+        # Drops background requests of the last episode that still wait there.
+        if len(order.episode.background_s):
+            self._send(self._edge, to_frames(order.start))
+
+        order.episode.zero_s = time.perf_counter() + order.start.starts_in_s
+        with self._changed:
+            self._ended.clear()
+            self._episode = order.episode
+            # The upstream nodes may be cut off, and requests arrive all the same.
+            if self._is_guest:
+                self._started_seed = order.start.seed
+                self._changed.notify_all()
 
     def _send_due(self, episode: LiveEpisode) -> None:
+        """Resume a stopped workload if possible, and send all requests that are due."""
         with self._changed:
             now_s = time.perf_counter()
             has_resumed = episode.resume(now_s)
@@ -393,40 +426,37 @@ class LiveSystem:
             background = list(iter(lambda: episode.take_background(now_s), None))
 
         if has_resumed and any(link.emulated for link in self.scenario.topology.links.values()):
-            self._send(
-                self._device,
-                to_frames(
-                    ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))
-                ),
-            )
+            resume = ResumeEpisode(seed=episode.seed, elapsed_s=max(0.0, now_s - episode.zero_s))
+            self._send(self._device, to_frames(resume))
 
         for due in requests:
             inputs = self._make_inputs(episode, due.number)
-            submit = Submit(
-                request_id=episode.make_wire_id(due.number),
-                model=self.scenario.model,
-                deadline_s=self.scenario.workload.deadline_s,
-                grace_s=self.scenario.workload.grace_s,
-                decision=due.decision,
-                waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
-                stream=self.scenario.workload.inputs.stream,
-                max_similarity=self.scenario.workload.max_similarity,
-                # Or else the prediction to the withdrawn request would be reused.
-                fresh=self._is_guest or due.is_repeated,
-                with_output=self._judged_kind is not None,
-                wants_objects=self._wants_objects,
-                version=self._version,
-            )
-            self._send(self._device, to_frames(submit, inputs))
+            self._send(self._device, to_frames(self._make_submit(episode, due), inputs))
 
         for index in background:
             work = make_background_work(
                 self.scenario.background, self._background, episode.make_wire_id(index)
             )
-            self._send(
-                self._edge,
-                to_frames(work, self._examples.inputs(index % len(self._examples.labels))),
-            )
+            example = index % len(self._examples.labels)
+            self._send(self._edge, to_frames(work, self._examples.inputs(example)))
+
+    def _make_submit(self, episode: LiveEpisode, due: DueRequest) -> Submit:
+        workload = self.scenario.workload
+        return Submit(
+            request_id=episode.make_wire_id(due.number),
+            model=self.scenario.model,
+            deadline_s=workload.deadline_s,
+            grace_s=workload.grace_s,
+            decision=due.decision,
+            waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
+            stream=workload.inputs.stream,
+            max_similarity=workload.max_similarity,
+            # A repeated request must not reuse the response to the withdrawn one.
+            fresh=self._is_guest or due.is_repeated,
+            with_output=self._judged_kind is not None,
+            wants_objects=self._wants_objects,
+            version=self._version,
+        )
 
     def _make_inputs(self, episode: LiveEpisode, index: int) -> list[np.ndarray]:
         """The tensors of a request."""
@@ -435,12 +465,8 @@ class LiveSystem:
             return self._examples.get_sent_inputs(example)
 
         image, *others = self._examples.inputs(example)
-        perturbed = perturb_image(
-            self.scenario.workload.inputs,
-            episode.seed,
-            self._index * self.num_requests + index,
-            image,
-        )
+        request_id = self._index * self.num_requests + index
+        perturbed = perturb_image(self.scenario.workload.inputs, episode.seed, request_id, image)
         if self._examples.count_file_bytes() is not None:
             perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
         return [perturbed, *others]
@@ -469,7 +495,7 @@ class LiveSystem:
                     self._changed.notify_all()
 
         while self._edge is not None and self._edge.recv() is not None:
-            pass  # nothing needs the predictions to the background load
+            pass  # nothing needs the responses to the background load
 
     def _add_observation(self, observation: Observation) -> None:
         with self._changed:
@@ -480,24 +506,17 @@ class LiveSystem:
     def _add_outcome(self, outcome: Outcome, prediction: Sequence[np.ndarray]) -> None:
         with self._changed:
             episode = self._episode
-            if (
-                episode is not None
-                and (
-                    index := episode.end_request(
-                        outcome.request_id, time.perf_counter(), outcome.decided_by
-                    )
-                )
-                is not None
-            ):
+            if episode is None:
+                return
+            index = episode.end_request(outcome.request_id, time.perf_counter(), outcome.decided_by)
+            if index is not None:
                 self._ended.append(self._complete_outcome(outcome, prediction, episode, index))
                 self._changed.notify_all()
 
     def _complete_outcome(
         self, outcome: Outcome, prediction: Sequence[np.ndarray], episode: LiveEpisode, index: int
     ) -> Outcome:
-        """Add the latency on the client's clock, the correctness of the prediction, and the
-        profile's leakage.
-        """
+        """Add the client's latency, the prediction's correctness, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
             latency_s = outcome.latency_s
@@ -510,29 +529,35 @@ class LiveSystem:
         else:
             leakage = self._profile.find_leakage(outcome)
 
-        label = self._examples.labels[episode.requests.example[index]]
-        if self._judged_kind is not None:
-            right = self._judged_kind.is_right(prediction, label) if prediction else None
-        # The examples of a model without data have no labels.
-        elif outcome.prediction is not None and label >= 0:
-            right = bool(outcome.prediction == label)
-        else:
-            right = None
-
+        example = episode.requests.example[index]
         return replace(
             outcome,
             request_id=index,
             latency_s=latency_s,
             breakdown=replace(outcome.breakdown, client_s=latency_s - elsewhere_s),
-            correct=right,
+            correct=self._is_correct(outcome, prediction, example),
             leakage=leakage,
         )
 
+    def _is_correct(
+        self, outcome: Outcome, prediction: Sequence[np.ndarray], example: int
+    ) -> bool | None:
+        """Compare a prediction with the example's label. Returns None if either is missing."""
+        label = self._examples.labels[example]
+        if self._judged_kind is not None:
+            return self._judged_kind.is_right(prediction, label) if prediction else None
+        # The examples of a model without data have no labels.
+        if outcome.prediction is not None and label >= 0:
+            return bool(outcome.prediction == label)
+        return None
+
     def _await(self, condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
+        """Wait until `condition` holds. On a timeout, raise SystemFailure with `failure`."""
         with self._changed:
-            if not self._changed.wait_for(
+            is_done = self._changed.wait_for(
                 lambda: self._error is not None or condition(), timeout_s
-            ):
+            )
+            if not is_done:
                 if self._nodes is not None:
                     self._nodes.check()
                 raise SystemFailure(f"{failure} within {timeout_s:g} s")
@@ -563,7 +588,8 @@ def launch_live(
     With several devices (`topology.num_devices`) this is the system of the first one, and
     `other_devices` has those of the others. Only the first one sends the background load. With a
     training job, there is a device node for each of its clients.
-    `waits`: whether the workload waits for a late agent. Raises InvalidProfile for a model that is
+
+    With `waits`, the workload waits for a late agent. Raises InvalidProfile for a model that is
     only a table.
     """
     require_posix()
@@ -594,7 +620,7 @@ def connect_live(
 ) -> LiveSystem:
     """Connect a live system to the scenario's running nodes.
 
-    Closing it stops them. `keys`: the keys for the first edge.
+    Closing it stops them. `keys` are the keys for the first edge.
     """
     other_devices: list[LiveSystem] = []
     try:
@@ -604,18 +630,11 @@ def connect_live(
         alone = replace(scenario, background=BackgroundConfig())
         for index, name in enumerate(scenario.topology.list_names("device")[1:], start=1):
             address = nodes.addresses[name]
-            other_devices.append(
-                LiveSystem(
-                    alone,
-                    address,
-                    "",
-                    manifest,
-                    examples,
-                    profile=profile,
-                    waits=waits,
-                    index=index,
-                )
+            other = LiveSystem(
+                alone, address, "", manifest, examples, profile=profile, waits=waits, index=index
             )
+            other_devices.append(other)
+
         return LiveSystem(
             scenario,
             nodes.device_address,

@@ -41,9 +41,14 @@ class LiveJob:
         start: Sequence[np.ndarray] = (),
         keys: str = "",
     ) -> None:
-        """`places`: the role of each node.
+        """Prepare the job, which `begin` starts.
 
-        `is_gone`: whether a node's process has ended. `start` and `keys` go to FitSession.
+        Args:
+            job: The job's configuration.
+            places: The role of each node.
+            is_gone: Tells whether a node's process has ended.
+            start: The first weights, which go to FitSession.
+            keys: The keys, which go to FitSession.
         """
         # Without a folder, no episode resumes the weights of another.
         self._job = replace(job, folder="")
@@ -65,11 +70,10 @@ class LiveJob:
         self._decided_tau: int | None = None
 
     def begin(self, number: int, tau: TauSpec | None = None) -> None:
-        """Start the job of episode `number`, and wait until all nodes have loaded the network and
-        their data.
+        """Start the job of episode `number`, and wait until all nodes have loaded it.
 
-        `tau`: the rule that sets the job's tau; None: the one in the job. Raises SystemFailure if
-        the job does not start.
+        The nodes load the network and their data. `tau` is the rule that sets the job's tau, by
+        default the job's own. Raises SystemFailure if the job does not start.
         """
         self.end()
         self._stopping.clear()
@@ -77,12 +81,14 @@ class LiveJob:
         self._error = None
         self._records = {}
         self._decided_tau = None
+
         job = replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
         self.config = job
         self._thread = threading.Thread(
             target=self._watch, args=(job,), name="live-job", daemon=True
         )
         self._thread.start()
+
         patience_s = PREPARE_S + PREPARE_NODE_S * len(self.places)
         with self._changed:
             self._changed.wait_for(lambda: self._ready or self._error is not None, patience_s)
@@ -173,6 +179,7 @@ class LiveJob:
     # ------------------------------------------------------------ the thread
 
     def _watch(self, job: FitJob) -> None:
+        """Start the job, and poll its progress until `end` is called."""
         try:
             with FitSession(
                 job, self.places, self._is_gone, keys=self._keys, start=self.start
@@ -219,7 +226,8 @@ class LiveJob:
             self._ready = True
         for record in report.records:
             self._records[record.round] = record
-            self._loss = record.test_loss if record.test_loss is not None else self._loss
+            if record.test_loss is not None:
+                self._loss = record.test_loss
 
 
 def make_live_job(
@@ -238,9 +246,9 @@ def make_live_job(
         job = replace(job, local=replace(job.local, step_s=profile.job.step_s))
     for line in describe_left_out(job.data, job.model_facts):
         log.warning("the job leaves out %s", line)
-    return LiveJob(
-        job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys
-    )
+
+    places = assign_roles(job, nodes.upstreams, nodes.addresses)
+    return LiveJob(job, places, nodes.has_ended, start, nodes.keys)
 
 
 def build_job_access(scenario: Scenario) -> TrainingAccess:
@@ -252,9 +260,12 @@ def build_job_access(scenario: Scenario) -> TrainingAccess:
     devices for data by that name.
     """
     fit = scenario.fit
-    access = make_access(
-        [_attach_model(fit)[0] if fit.model else replace(fit, network=NetworkSpec())]
-    )
+    if fit.model:
+        job, _ = _attach_model(fit)
+    else:
+        job = replace(fit, network=NetworkSpec())
+
+    access = make_access([job])
     if fit.data.source in access.data:
         access.data[fit.model or scenario.model] = fit.data.source
     return access
