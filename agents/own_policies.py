@@ -1,11 +1,14 @@
-"""Policies of the user's own, which the command line names as `module:Class`, `FILE.py:Class`,
-`AGENT.zip`, or by an entry point.
+"""Loads and checks custom policies.
 
-The class, or a function, gets the same two cost models as those in `HEURISTICS`, and returns an
-object with `decide(observation)`. If it also has `reset(seed)`, that is called before each episode.
-If it has `observe(outcome)`, that gets each ended request. A function with one parameter maps an
-observation of the default environment to an action (agents/wrappers/function.py). A package names
-its policies in the entry points `drlctl.policies`.
+The command line names one as `module:Class`, `FILE.py:Class`, `AGENT.zip`, or by an entry point. A
+package lists its policies in the entry points `drlctl.policies`.
+
+The class, or a function, gets the same two cost models as the factories in `HEURISTICS`, and
+returns an object with `decide(observation)`. If the object has `reset(seed)`, that is called before
+each episode. If it has `observe(outcome)`, that is called for each request that has ended.
+
+A function with one parameter instead maps an observation of the default environment to an action
+(agents/wrappers/function.py).
 """
 
 from __future__ import annotations
@@ -26,18 +29,17 @@ from drlctl.runtime.host.extras import require
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
 AGENT_SUFFIX = ".zip"
-"""End of the file of an agent of Stable-Baselines3."""
+"""The file suffix of a saved Stable-Baselines3 agent."""
 GROUP = "drlctl.policies"
 """Group of the entry points."""
 OwnPolicy = str | Callable[..., Any]
-"""A policy class, a function from observation to action, or the name of a policy as on the command
-line.
-"""
+"""A policy class, a function from observation to action, or a name as on the command line."""
 
 
 class CheckedPolicy:
-    """A policy whose decisions are checked, because a device replaces an invalid one by its
-    fallback's.
+    """Wraps a custom policy, and raises an error if one of its decisions is invalid.
+
+    Without this check, a device would replace an invalid decision with its fallback's.
     """
 
     def __init__(
@@ -47,9 +49,9 @@ class CheckedPolicy:
         decisions: CostModel,
         action_set: CostModel,
     ) -> None:
-        """Make the policy.
+        """Make the policy. If `factory` is None, it is looked up by `name` and imported.
 
-        If `factory` is None, it is looked up by `name` and imported now. Raises InvalidInput.
+        Raises InvalidInput if the factory is not found, fails, or returns no policy.
         """
         self.name = name
         self._decisions = decisions
@@ -58,13 +60,14 @@ class CheckedPolicy:
             from drlctl.agents.wrappers.function import make_default_policy  # it imports Gymnasium
 
             factory = partial(make_default_policy, factory)
+
         try:
             self.inner = factory(decisions, action_set)
         except InvalidInput as exc:
             raise InvalidInput(f"{name}: {exc}") from exc
         except Exception as exc:
             raise InvalidInput(
-                f"{name}(decisions, action set) raised {type(exc).__name__}: {exc}"
+                f"{name}(decisions, action_set) raised {type(exc).__name__}: {exc}"
             ) from exc
         if not callable(getattr(self.inner, "decide", None)):
             raise InvalidInput(
@@ -89,17 +92,19 @@ class CheckedPolicy:
 
 
 def is_function(target: Callable[..., Any]) -> bool:
-    """Whether it takes one observation, and not the two cost models of a policy class."""
+    """Whether `target` takes one observation, rather than the two cost models of a policy class."""
     if inspect.isclass(target):
         return False
-    # A module of PyTorch hides its parameters behind `*args`.
+
+    # A PyTorch module hides the parameters of its `forward` behind `*args`.
     parameters = inspect.signature(getattr(target, "forward", target)).parameters.values()
-    positional = [
+    required = [
         each
         for each in parameters
         if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
+        and each.default is each.empty
     ]
-    return sum(each.default is each.empty for each in positional) == 1
+    return len(required) == 1
 
 
 def resolve_own(target: OwnPolicy) -> Callable[..., Any]:
@@ -141,18 +146,18 @@ def list_installed_policies() -> list[str]:
 
 
 def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
-    """The factories among the names that the user gave on the command line, and those of installed
-    packages.
+    """Return the factories of the custom policies among `names`, and of all installed ones.
 
-    Raises InvalidInput if one of the user's cannot be imported.
+    `names` are those that the user gave on the command line. Raises InvalidInput if one of them
+    cannot be imported.
     """
     # A name may have a rule for tau after a comma, as in "greedy, adaptive tau".
     policies = sorted({name.partition(", ")[0] for name in names})
     if any(":" in name for name in policies):
         import_from_here()
 
-    # A name with a space is a tuned rule with its constants (agents/heuristics/tuned.py), or a
-    # published one with its server.
+    # A name with a space is a tuned heuristic with its constants (agents/heuristics/tuned.py), or
+    # a published one with its server.
     own = {
         name: find_factory(name)
         for name in policies
@@ -165,25 +170,25 @@ def import_policies(names: Iterable[str]) -> dict[str, HeuristicFactory]:
 
 
 def find_heuristic(name: str) -> HeuristicFactory | None:
-    """The factory of a rule that comes with drlctl, also with its tuned constants or its server.
+    """Return the factory of a built-in heuristic, or None for any other name.
 
-    The result is None for any other name.
+    After a space, the name may have tuned constants, or a server as in "dads cloud".
     """
-    rule, _, constants = name.partition(" ")
-    if rule in TUNED_NAMES and constants:
+    heuristic, _, argument = name.partition(" ")
+    if heuristic in TUNED_NAMES and argument:
         return partial(parse_tuned, name)
-    if rule in ONE_SERVER and constants in get_args(Server):
-        return lambda decisions, _: ONE_SERVER[rule](decisions, cast(Server, constants))
+    if heuristic in ONE_SERVER and argument in get_args(Server):
+        return lambda decisions, _: ONE_SERVER[heuristic](decisions, cast(Server, argument))
     return HEURISTICS.get(name)
 
 
 def find_factory(name: str) -> Callable[..., Any]:
-    """The factory of a named rule, an agent, a class of the user or of an installed package.
+    """Return the factory of a heuristic, a saved agent, a custom class or an installed policy.
 
     Raises InvalidInput if there is none.
     """
-    if rule := find_heuristic(name):
-        return rule
+    if heuristic := find_heuristic(name):
+        return heuristic
     if name.endswith(AGENT_SUFFIX):
         require("train")
         from drlctl.agents.wrappers.agent import load_agent
@@ -193,6 +198,7 @@ def find_factory(name: str) -> Callable[..., Any]:
         return import_factory(name)
     for point in entry_points(group=GROUP, name=name):
         return import_factory(point.value)
+
     known = [*HEURISTICS, *list_installed_policies()]
     raise InvalidInput(
         f"{describe_unknown_name('policy', name, known)}; or name your own as module:Class,"

@@ -13,19 +13,50 @@ from drlctl.runtime.messages import Decision, Observation, Outcome
 
 
 class NoDecision(DrlctlError):
-    """The policy cannot decide a request, and its caller must use another policy."""
+    """The policy cannot decide a request, so its caller must use another policy.
+
+    Raise it from `Policy.decide` to leave a request to the fallback policy.
+
+    Example:
+        >>> import drlctl
+        >>> class Undecided:
+        ...     def __init__(self, decisions, action_set):
+        ...         pass
+        ...
+        ...     def decide(self, observation):
+        ...         raise drlctl.NoDecision("left to the fallback")
+        >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=5"])
+        >>> len(drlctl.simulate(scenario, Undecided))
+        5
+    """
 
 
 class Policy(Protocol):
-    """Decides one request at a time.
+    """Decides where and how each request is computed.
 
     Decisions come from the cost model that the policy was made with. They use no tier that the
     observation marks as unreachable, unless the policy is static. After `reset(seed)` they depend
     only on the seed and on what the policy is given.
 
-    A class of your own needs only `decide`. drlctl constructs it with two CostModels: one of all
-    valid decisions, and one of the action set, the at most 64 decisions among which learned
-    policies choose.
+    A class of your own needs only `decide`. drlctl constructs it with two positional arguments.
+
+    Args:
+        decisions: The `CostModel` of all valid decisions.
+        action_set: The `CostModel` of the action set: the at most 64 decisions among which learned
+            policies choose.
+
+    Example:
+        >>> import drlctl
+        >>> class FirstAction:
+        ...     def __init__(self, decisions, action_set):
+        ...         self.decision = action_set.decisions[0]
+        ...
+        ...     def decide(self, observation):
+        ...         return self.decision
+        >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=5"])
+        >>> records = drlctl.simulate(scenario, FirstAction)
+        >>> len(records)
+        5
     """
 
     @property
@@ -33,12 +64,23 @@ class Policy(Protocol):
         """Its name in reports and on the command line."""
 
     def reset(self, seed: int) -> None:
-        """Start an episode. Only policies that draw random numbers use the seed."""
+        """Start an episode. Only policies that draw random numbers use the seed.
+
+        Args:
+            seed: The seed for the policy's random numbers in this episode.
+        """
 
     def decide(self, observation: Observation) -> Decision:
-        """Partition point, exit, variant and codec of the observed request.
+        """Choose the partition points, exit, variant and codec for a request.
 
-        Raises NoDecision when the policy cannot decide.
+        Args:
+            observation: The request, and what the device knows of the queues and links.
+
+        Returns:
+            One of the valid decisions.
+
+        Raises:
+            NoDecision: The policy cannot decide this request.
         """
 
 
@@ -65,8 +107,9 @@ class TauRule(Protocol):
 
 
 class BatchPolicy(Policy, Protocol):
-    """A policy without memory that also decides many requests at once, which makes its evaluation
-    in the simulator fast.
+    """A policy without memory that can also decide many requests at once.
+
+    This makes its evaluation in the simulator fast.
     """
 
     @property
@@ -74,7 +117,4 @@ class BatchPolicy(Policy, Protocol):
         """The decisions among which it chooses."""
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
-        """Indices [N] into `decisions`, for N observations.
-
-        `decide` would make the same decisions.
-        """
+        """Decide N observations as `decide` would, and return indices [N] into `decisions`."""

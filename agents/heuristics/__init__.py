@@ -27,9 +27,7 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, remove_tuning
 
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
-"""Makes a policy from two cost models: one of all valid decisions, and one of the action set (the
-learned policy's candidates).
-"""
+"""Makes a policy from two cost models: that of all valid decisions, and that of the action set."""
 
 HEURISTICS: dict[str, HeuristicFactory] = {
     "bandwidth-threshold": lambda _, action_set: BandwidthThreshold(action_set),

@@ -1,5 +1,4 @@
-"""Bandits: rules that learn from outcomes which decisions are good, and begin anew in every
-episode.
+"""Contextual bandits, which learn from outcomes and start from scratch in every episode.
 
 Both describe a decision by a vector x, its context. Ridge regression gives an estimate x'theta with
 the uncertainty sqrt(x' A^-1 x), where A is the ridge plus the sum of x x' so far. They subtract the
@@ -8,19 +7,20 @@ uncertainty, and so try decisions that may be better than they look:
     linucb       queue price + learned correction of the predicted cost - alpha * uncertainty, over
                  the learned policy's candidates. x is the features of the candidate.
     mu-linucb    device time + learned delay after the device - alpha * sqrt(1 - L) * uncertainty,
-                 over the cuts of the full model. At regular intervals the device alone may not be
-                 chosen, because it teaches nothing about the rest.
+                 over the partition points of the full model. At regular intervals the device alone
+                 may not be chosen, because it teaches nothing about the rest.
 
 Sources: Li, Chu, Langford, Schapire, "A contextual-bandit approach to personalized news article
 recommendation", WWW 2010 (LinUCB); Zhang, Chen, Xu, "Autodidactic Neurosurgeon" (ANS), WWW 2021
-(muLinUCB). ANS describes the part after the cut by its operations, here it is described by its
-server time, number of stages and bytes. ANS explores less on key frames of a video; here no request
-is a key frame.
+(muLinUCB). ANS describes the part after the partition point by its operations; here it is described
+by its server time, number of stages and bytes. ANS explores less on key frames of a video; here no
+request is a key frame.
 """
 
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import numpy as np
 
@@ -57,6 +57,15 @@ class LinearEstimate:
         return np.sqrt(np.einsum("di,ij,dj->d", xs, self._inverse, xs))
 
 
+class _Choice(NamedTuple):
+    """What a bandit remembers of a request until its outcome arrives."""
+
+    decision_index: int
+    context: FloatArray
+    known: float
+    """The part of the outcome that is predicted, and so need not be learned."""
+
+
 class Bandit:
     """Base of both bandits. It remembers the context of each request until its outcome arrives."""
 
@@ -70,8 +79,8 @@ class Bandit:
     def reset(self, seed: int) -> None:
         """Forget everything."""
         self.estimate = LinearEstimate(self._size, self._ridge)
-        self.open: dict[int, tuple[int, FloatArray, float]] = {}
-        """Request id -> index of the decision, its context, and the known part of its value."""
+        self.open: dict[int, _Choice] = {}
+        """The choices whose outcomes have not arrived, by request id."""
 
     def take(
         self,
@@ -81,17 +90,21 @@ class Bandit:
         xs: FloatArray,
         known: FloatArray,
     ) -> Decision:
-        """Choose the allowed decision with the least of `values` [D], and remember its context.
+        """Choose the allowed decision with the least value, and remember its context.
 
-        `xs` [D, size]: the contexts. `known` [D]: the part of the outcome that is predicted.
-        `observe` learns only the rest.
+        Args:
+            observation: The request to decide.
+            values: [D] the optimistic value of each decision.
+            allowed: [D] the action mask.
+            xs: [D, size] the contexts.
+            known: [D] the part of the outcome that is predicted. `observe` learns only the rest.
         """
         best = int(np.where(allowed, values, np.inf).argmin())
         if not (allowed[best] and np.isfinite(values[best])):
             raise NoDecision(
                 f"{self.name} has no allowed decision for request {observation.request_id}"
             )
-        self.open[observation.request_id] = best, xs[best], float(known[best])
+        self.open[observation.request_id] = _Choice(best, xs[best], float(known[best]))
         return self.cost_model.decisions[best]
 
 
@@ -108,7 +121,7 @@ class LinUCB(Bandit):
         super().__init__("linucb", action_set, len(CANDIDATE_FIELDS) + 1, self.RIDGE)
 
     def decide(self, observation: Observation) -> Decision:
-        """The candidate with the least optimistic cost."""
+        """The candidate with the lowest optimistic cost."""
         features = self._encoder.encode_one(observation)
         timeline = self._predictor.run(RawState.from_observation(observation))
         predicted = timeline.cost[:, 0].copy()
@@ -116,33 +129,26 @@ class LinUCB(Bandit):
 
         # [D, size], with a leading 1 for the intercept.
         xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)
-        values = (
-            with_queues
-            + self.estimate.mean(xs)
-            - self.ALPHA * self.estimate.compute_uncertainty(xs)
-        )
+        optimism = self.ALPHA * self.estimate.compute_uncertainty(xs)
+        values = with_queues + self.estimate.mean(xs) - optimism
         return self.take(observation, values, features.mask[0], xs, predicted)
 
     def observe(self, outcome: Outcome) -> None:
-        """Learn the difference between cost and prediction.
+        """Learn the difference between the request's actual and predicted cost.
 
-        A prediction counts as wrong with the decision's expected error.
+        The decision's expected error stands in for whether the response was wrong.
         """
-        if (remembered := self.open.pop(outcome.request_id, None)) is not None:
-            decided, x, predicted = remembered
-            cost = float(
-                price(
-                    self.cost_model.objective,
-                    OutcomeQuantities(outcome, float(self._error[decided])),
-                )
-            )
-            self.estimate.add(x, cost - predicted)
+        choice = self.open.pop(outcome.request_id, None)
+        if choice is None:
+            return
+
+        quantities = OutcomeQuantities(outcome, float(self._error[choice.decision_index]))
+        cost = float(price(self.cost_model.objective, quantities))
+        self.estimate.add(choice.context, cost - choice.known)
 
 
 class MuLinUCB(Bandit):
-    """muLinUCB, which learns the part of the latency that is spent outside the device, in units of
-    the deadline.
-    """
+    """muLinUCB, which learns the time spent outside the device, in units of the deadline."""
 
     NOISE = 0.05
     DELTA = 0.1
@@ -166,14 +172,13 @@ class MuLinUCB(Bandit):
         )
         described = np.column_stack([cuts.edge_s + cuts.cloud_s, stages, sent, cuts.leaves_device])
 
-        # Lengths up to 1.
-        self._xs = (
-            described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])
-        )
+        # Scale the contexts so that none is longer than 1.
+        largest = np.maximum(described.max(axis=0), 1e-12)
+        self._xs = described / largest / math.sqrt(described.shape[1])
         self._device = cuts.device_s[:, 0] / model.deadline_s
         self._leaves = cuts.leaves_device[:, 0]
         self._predictor = Predictor(model)
-        super().__init__("mu-linucb", model, self._xs.shape[1], 1.0)
+        super().__init__("mu-linucb", model, self._xs.shape[1], ridge=1.0)
 
     def reset(self, seed: int) -> None:
         """Forget everything."""
@@ -182,32 +187,27 @@ class MuLinUCB(Bandit):
         self._horizon = self.HORIZON
 
     def decide(self, observation: Observation) -> Decision:
-        """The cut with the least optimistic latency."""
+        """The partition point with the lowest optimistic latency."""
         self._num_requests += 1
-        self._horizon *= 2 if self._num_requests > self._horizon else 1
+        if self._num_requests > self._horizon:
+            self._horizon *= 2
+
         allowed = self._predictor.find_allowed(RawState.from_observation(observation))[0]
-        if (
-            self._num_requests % math.ceil(self._horizon**self.MU) == 0
-            and (allowed & self._leaves).any()
-        ):
+        must_offload = self._num_requests % math.ceil(self._horizon**self.MU) == 0
+        if must_offload and (allowed & self._leaves).any():
             allowed = allowed & self._leaves
 
         alpha = 1 + self.NOISE * math.sqrt(self._size * math.log((1 + self._horizon) / self.DELTA))
-        optimism = (
-            alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.compute_uncertainty(self._xs)
-        )
-        return self.take(
-            observation,
-            self._device + self.estimate.mean(self._xs) - optimism,
-            allowed,
-            self._xs,
-            self._device,
-        )
+        uncertainty = self.estimate.compute_uncertainty(self._xs)
+        optimism = alpha * math.sqrt(1 - self.IMPORTANCE) * uncertainty
+        values = self._device + self.estimate.mean(self._xs) - optimism
+        return self.take(observation, values, allowed, self._xs, known=self._device)
 
     def observe(self, outcome: Outcome) -> None:
         """Learn the delay after the device, if the request left it."""
-        remembered = self.open.pop(outcome.request_id, None)
-        # `remembered` has the index of the decision, its context, and its time on the device.
-        if remembered is not None and self._leaves[remembered[0]]:
-            latency_s = OutcomeQuantities(outcome).latency_s
-            self.estimate.add(remembered[1], latency_s / self.cost_model.deadline_s - remembered[2])
+        choice = self.open.pop(outcome.request_id, None)
+        if choice is None or not self._leaves[choice.decision_index]:
+            return
+
+        latency_in_deadlines = OutcomeQuantities(outcome).latency_s / self.cost_model.deadline_s
+        self.estimate.add(choice.context, latency_in_deadlines - choice.known)

@@ -1,8 +1,7 @@
-"""Bandwidth threshold: the best decision on the edge if the uplink is faster than a threshold, and
-on the device if it is slower.
+"""Bandwidth threshold: the edge if the uplink is faster than a threshold, otherwise the device.
 
-The threshold is the rate from which the edge costs less on an idle system. It is computed from the
-profile.
+On each of the two, it takes the best decision. The threshold is the rate from which the edge costs
+less on an idle system. It is computed from the profile.
 """
 
 from __future__ import annotations
@@ -23,28 +22,29 @@ class BandwidthThreshold(Heuristic):
     """Chooses between one decision on the device and one on the edge, by the uplink's rate."""
 
     def __init__(self, action_set: CostModel) -> None:
-        device = action_set.restrict(
-            select(
-                action_set,
-                lambda d, end: d.cuts[0] == end,
-                "bandwidth-threshold (the device alone)",
-            )
+        device_only = select(
+            action_set, lambda d, end: d.cuts[0] == end, "bandwidth-threshold (the device alone)"
         )
-        edge = action_set.restrict(
-            select(
-                action_set,
-                lambda d, end: d.cuts == (0, end),
-                "bandwidth-threshold (the edge alone)",
-            )
+        edge_only = select(
+            action_set, lambda d, end: d.cuts == (0, end), "bandwidth-threshold (the edge alone)"
         )
+        device = action_set.restrict(device_only)
+        edge = action_set.restrict(edge_only)
+
         idle = make_idle_states(action_set, RATES_BYTES_PER_S)
-        on_device, on_edge = (Predictor(each).predict(idle).cost for each in (device, edge))
-        cheaper = np.flatnonzero(on_edge.min(axis=1) < on_device.min(axis=1))
-        first = int(cheaper[0]) if len(cheaper) else -1
-        self.threshold_bytes_per_s = float(RATES_BYTES_PER_S[first]) if len(cheaper) else np.inf
+        device_costs = Predictor(device).predict(idle).cost  # [rates, decisions]
+        edge_costs = Predictor(edge).predict(idle).cost
+        edge_wins_at = np.flatnonzero(edge_costs.min(axis=1) < device_costs.min(axis=1))
+        if len(edge_wins_at):
+            rate_index = int(edge_wins_at[0])
+            self.threshold_bytes_per_s = float(RATES_BYTES_PER_S[rate_index])
+        else:
+            rate_index = -1
+            self.threshold_bytes_per_s = np.inf
+
         chosen = (
-            device.decisions[int(on_device[first].argmin())],
-            edge.decisions[int(on_edge[first].argmin())],
+            device.decisions[int(device_costs[rate_index].argmin())],
+            edge.decisions[int(edge_costs[rate_index].argmin())],
         )
         super().__init__("bandwidth-threshold", action_set.restrict(chosen))
 
@@ -55,9 +55,7 @@ class BandwidthThreshold(Heuristic):
 
 
 def make_idle_states(cost_model: CostModel, rates_bytes_per_s: FloatArray) -> RawState:
-    """States without queues, with these rates of the uplink and the profile's other figures of the
-    links.
-    """
+    """Make a state without queues for each uplink rate. Other link figures are the profile's."""
     raw = RawState.empty(len(rates_bytes_per_s))
     raw.uplink_rate_bytes_per_s = rates_bytes_per_s
     raw.wan_rate_bytes_per_s = cost_model.wan.rate_bytes_per_s

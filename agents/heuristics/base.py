@@ -1,4 +1,4 @@
-"""The base of rules without memory, which decide one request or many at once.
+"""The base of heuristics without memory, which decide one request or many at once.
 
 In shapes, D is the number of decisions and N that of requests. A `RawState` has the observations of
 N requests as arrays.
@@ -38,8 +38,8 @@ class Heuristic(ABC):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] values of all decisions for N requests, whether allowed or not."""
 
-    def reset(self, seed: int) -> None:  # noqa: B027 - a rule may have nothing to reset
-        """Does nothing, because the rule is deterministic."""
+    def reset(self, seed: int) -> None:  # noqa: B027 - a heuristic may have nothing to reset
+        """Does nothing, because the heuristic is deterministic."""
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """Indices [N] of the decisions, the first if several are equal.
@@ -55,9 +55,9 @@ class Heuristic(ABC):
         return values.argmin(axis=0)
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        return np.where(
-            self.pruning.find_unpruned(raw, self.predictor.run(raw)), self.values(raw), np.inf
-        )
+        """[D, N] the values, with infinity for decisions that are masked or pruned."""
+        unpruned = self.pruning.find_unpruned(raw, self.predictor.run(raw))
+        return np.where(unpruned, self.values(raw), np.inf)
 
     def decide(self, observation: Observation) -> Decision:
         """The choice for one request."""
@@ -65,8 +65,9 @@ class Heuristic(ABC):
 
 
 class Cuts:
-    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on the
-    machines and links, without queues.
+    """Each decision's mean time on the machines and links, without queues.
+
+    Baselines such as Neurosurgeon use these simple estimates.
     """
 
     def __init__(self, cost_model: CostModel) -> None:
@@ -83,9 +84,7 @@ class Cuts:
         self._per_file_byte = np.array(
             [cost_model.mixture @ cost_model.per_file_byte[link] for link in links]
         )[:, :, None]
-        """[2, D, 1] further bytes on each link for each byte by which an image file is larger than
-        the mean.
-        """
+        """[2, D, 1] extra bytes on each link, per byte by which an image file exceeds the mean."""
         self._mean_file_bytes = cost_model.mean_input_bytes
 
     def estimate_stages_s(self, raw: RawState) -> FloatArray:
@@ -109,16 +108,13 @@ class Cuts:
         if input_bytes is None:
             more_bytes = 0.0
         else:
-            more_bytes = (
-                self._per_file_byte
-                * (input_bytes - scale * self._mean_file_bytes)
-                * (input_bytes > 0)
-            )
+            is_file = input_bytes > 0
+            above_mean_bytes = input_bytes - scale * self._mean_file_bytes
+            more_bytes = self._per_file_byte * above_mean_bytes * is_file
 
         rates_bytes_per_s = np.array([[raw.uplink_rate_bytes_per_s], [raw.wan_rate_bytes_per_s]])
-        return (scale * self._bytes + more_bytes) / np.maximum(
-            rates_bytes_per_s, SLOWEST_BYTES_PER_S
-        )
+        sent_bytes = scale * self._bytes + more_bytes
+        return sent_bytes / np.maximum(rates_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 
 SLOWEST_BYTES_PER_S = 1.0

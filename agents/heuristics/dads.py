@@ -1,12 +1,11 @@
-"""DADS: the cut between the device and a server with the least latency at light load, and with the
-highest throughput at heavy load.
+"""DADS: the partition point of least latency at light load, or highest throughput at heavy load.
 
 Source: Hu, Bao, Wang, Liu, "Dynamic adaptive DNN surgery for inference acceleration on the edge",
-INFOCOM 2019. With the stage times T_device, T_link = D / B and T_server of a cut, and requests
-arriving at rate Q,
+INFOCOM 2019. With the stage times T_device, T_link = D / B and T_server of a partition point
+between the device and a server, and requests arriving at rate Q,
 
-    light load    min  T_device + T_link + T_server                   if its longest stage is shorter than 1 / Q
-    heavy load    min  max(T_device, T_link, T_server)                otherwise
+    light load    min  T_device + T_link + T_server       if its longest stage is shorter than 1 / Q
+    heavy load    min  max(T_device, T_link, T_server)    otherwise
 
 The paper finds both by minimum cuts of the network's graph. Stages here are a chain, in which every
 cut is one partition point, so the minimum over the partition points is the exact minimum cut. As in
@@ -37,5 +36,8 @@ class Dads(Heuristic):
         stages = self._cuts.estimate_stages_s(raw)
         total_s = stages.sum(axis=0)
         longest_s = stages.max(axis=0)
-        of_fastest = np.take_along_axis(longest_s, total_s.argmin(axis=0)[None], axis=0)
-        return np.where(of_fastest * raw.arrival_rate_per_s < 1, total_s, longest_s)
+
+        fastest = total_s.argmin(axis=0)
+        bottleneck_s = np.take_along_axis(longest_s, fastest[None], axis=0)
+        is_light_load = bottleneck_s * raw.arrival_rate_per_s < 1
+        return np.where(is_light_load, total_s, longest_s)

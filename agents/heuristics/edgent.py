@@ -1,11 +1,11 @@
-"""Edgent: the deepest exit that meets the deadline, with the partition point of least latency at
-the current bandwidth.
+"""Edgent: the deepest exit that meets the deadline, at its fastest partition point.
 
 Source: Li, Zhou, Chen, "Edge Intelligence: On-Demand Deep Learning Model Co-Inference with
 Device-Edge Synergy", MECOMM 2018, algorithm 1 (static configuration). For exits i from the deepest
 to the first
 
-    p* = argmin_p A_{i,p};  if A_{i,p*} <= t_req: take (i, p*)          A = T_device + T_server + D_p / B
+    p* = argmin_p A_{i,p};  if A_{i,p*} <= t_req: take (i, p*)
+    A = T_device + T_server + D_p / B, where B is the current bandwidth
 
 and if no exit meets t_req, the least A of all (the paper returns nothing). Layers before the
 partition point run on the device here, and on the edge in the paper. As in the paper, A is computed
@@ -50,15 +50,16 @@ class EdgentExtended(Heuristic):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for the expected error in percent."""
-        return rank_in_time_first(
-            self.predictor.run(raw).latency_s, raw.deadline_s, 100 * self._error
-        )
+        latency_s = self.predictor.run(raw).latency_s
+        return rank_in_time_first(latency_s, raw.deadline_s, 100 * self._error)
 
 
 def rank_in_time_first(
     latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray
 ) -> FloatArray:
-    """Values [D, N] that rank decisions: those in time by `penalty` [D, 1] <= 100 and then latency,
-    followed by late ones by latency.
+    """Return values [D, N] that rank all decisions that are on time before the late ones.
+
+    Those on time are ranked by `penalty` [D, 1], which is at most 100, and then by latency. Late
+    ones are ranked by latency alone.
     """
     return latency_s + MAX_SECONDS * np.where(latency_s <= deadline_s, penalty, 1000.0)

@@ -1,5 +1,4 @@
-"""Neurosurgeon: one partition point between the device and a server, by least predicted latency at
-the current bandwidth.
+"""Neurosurgeon: the partition point between device and server with the least predicted latency.
 
 Source: Kang et al., "Neurosurgeon", ASPLOS 2017, algorithm 1, latency mode. For candidates j = 0..N
 (0: all on the server, N: all on the device)
@@ -42,11 +41,9 @@ class Neurosurgeon(Heuristic):
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted latencies."""
-        cuts = self._cuts
-        return (
-            cuts.estimate_stages_s(raw).sum(axis=0)
-            + cuts.leaves_device * raw.matrix[self._backlog_row]
-        )
+        unloaded_s = self._cuts.estimate_stages_s(raw).sum(axis=0)
+        server_wait_s = self._cuts.leaves_device * raw.matrix[self._backlog_row]
+        return unloaded_s + server_wait_s
 
 
 class NeurosurgeonExtended(Greedy):

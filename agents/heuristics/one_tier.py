@@ -1,12 +1,10 @@
-"""Device-only, edge-only and cloud-only: the full fp32 model runs on one tier, which gets the raw
-input.
-"""
+"""Device-only, edge-only and cloud-only: one tier runs the full fp32 model on the raw input."""
 
 from __future__ import annotations
 
 from drlctl.agents.heuristics.selection import Static, is_plain, list_accurate_formats, select
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages import Decision, Tier
 
 
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
@@ -19,11 +17,12 @@ def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
     last = len(cost_model.exit_ends) - 1
     end = cost_model.exit_ends[last]
     cuts = {"device": (end, end), "edge": (0, end), "cloud": (0, 0)}[tier]
-    plain = select(
-        cost_model, lambda d, _: is_plain(d) and d.exit == last and d.cuts == cuts, name
-    )[0]
+
+    def is_full_model_on_tier(decision: Decision, _end: int) -> bool:
+        return is_plain(decision) and decision.exit == last and decision.cuts == cuts
+
+    plain = select(cost_model, is_full_model_on_tier, name)[0]
     formats = cost_model.restrict(list_accurate_formats(cost_model, plain))
-    seconds = (
-        formats.mean("device_s") + formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
-    )
-    return Static(name, formats.decisions[int(seconds.argmin())])
+    sending_s = formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
+    fastest = int((formats.mean("device_s") + sending_s).argmin())
+    return Static(name, formats.decisions[fastest])

@@ -1,4 +1,4 @@
-"""Offload unless the server is full: the policy of a load balancer whose last resort is the device."""
+"""Offload unless the server is full, like a load balancer whose last resort is the device."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from drlctl.runtime.core.admission import USABLE_SLACK
 
 
 class OffloadUnlessFull(Heuristic):
-    """Takes the cheapest offload that is predicted to be on time, with the reserve of admission
-    control; else the cheapest candidate.
+    """Takes the cheapest offload that is predicted to be on time, or else the cheapest candidate.
+
+    An offload must leave the same reserve before the deadline as admission control does.
     """
 
     def __init__(self, action_set: CostModel) -> None:

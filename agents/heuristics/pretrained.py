@@ -1,4 +1,4 @@
-"""The pretrained policy: a pretrained policy for scenarios that have no policy of their own.
+"""The pretrained policy, for scenarios that have no policy of their own.
 
 It is one network that scores each candidate decision by its features (agents/learned/network.py),
 so it fits any model. This module loads its weights, and pairs them with an action set: the cost
@@ -45,7 +45,7 @@ def build_pretrained_bundle(action_set: CostModel, provenance: Provenance) -> Bu
 
 
 def make_pretrained_policy(action_set: CostModel) -> BundlePolicy:
-    """The pretrained policy as a policy for this action set."""
+    """Make the pretrained policy for this action set."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
     return BundlePolicy(build_pretrained_bundle(action_set, provenance), "pretrained")
 

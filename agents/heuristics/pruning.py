@@ -22,19 +22,18 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.core.admission import USABLE_SLACK
 
 HOPELESS = 0.5
-"""A decision is hopeless if its probability of a miss is this much higher than that of the cheapest
-one.
-"""
+"""A decision is hopeless if its probability of a miss exceeds the cheapest one's by this much."""
 EQUALLY_GOOD = 0.02
-"""Decisions are equally good if their costs without latency and misses differ by less than this
-share of a miss.
+"""The difference in cost, as a share of a miss, below which two decisions are equally good.
+
+The costs of latency and misses do not count.
 """
 HEAVY_LOAD = 0.5
 """The load is heavy for a decision that would take more than this share of the device's time."""
 MAX_OTHERS_LOAD = 0.1
 """A decision can block only while other users take less than this share of the edge."""
 TIE_BREAK = 1e-3
-"""Weight of the device's time, so that the earlier of two cuts with the same bottleneck wins."""
+"""Weight of the device's time. For the same bottleneck, the earlier partition point wins."""
 
 
 class Pruning:
@@ -53,9 +52,8 @@ class Pruning:
         kept = allowed & ~self._advice.find_detours(allowed, timeline, other_cost)
 
         if self._model.always_starts_on_device and raw.contention is None:
-            can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (
-                raw.deadline_s + raw.waited_s
-            )
+            usable_s = USABLE_SLACK * (raw.deadline_s + raw.waited_s)
+            can_be_on_time = timeline.latency_s - timeline.wait_s <= usable_s
             in_misses = np.where(
                 kept & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan
             )
@@ -63,33 +61,36 @@ class Pruning:
         kept = self._predictor.drop_overloading(kept, timeline)
 
         cheapest = np.where(kept, timeline.cost, np.inf).argmin(axis=0)
-        kept &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
+        miss_of_cheapest = timeline.miss[cheapest, np.arange(len(cheapest))]
+        kept &= timeline.miss <= miss_of_cheapest + HOPELESS
         return kept
 
     def _find_blocking(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
-        """Under heavy load, a decision may not occupy the device for longer than the equally good
-        one with the highest throughput.
+        """Find the decisions that occupy the device for too long.
 
-        `other_cost` is in misses, and NaN for a decision that is no alternative.
+        Under heavy load, a decision may not occupy it for longer than the equally good decision
+        with the highest throughput does.
+
+        Args:
+            timeline: The predictions for all decisions.
+            other_cost: The cost without latency and misses, in units of a miss. It is NaN for a
+                decision that is no alternative.
         """
         state = timeline.inputs
         link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+        delayed_link_s = link_s + np.sign(link_s) * state.uplink_overdue_s
         device_s = self._occupancy.find_load_s("device", state)
-        bottleneck_s = (
-            self._occupancy.find_bottleneck_s(
-                state, link_s + np.sign(link_s) * state.uplink_overdue_s
-            )
-            + TIE_BREAK * device_s
-        )
+        bottleneck_s = self._occupancy.find_bottleneck_s(state, delayed_link_s)
+        bottleneck_s = bottleneck_s + TIE_BREAK * device_s
+
         is_as_good = other_cost[:, None] <= other_cost + EQUALLY_GOOD  # [D, D, N]
         fastest = np.where(is_as_good, bottleneck_s[:, None], np.inf).argmin(axis=0)
-        is_long = device_s > np.maximum(
-            np.take_along_axis(device_s, fastest, axis=0), HEAVY_LOAD * state.mean_gap_s
-        )
+        device_s_of_fastest = np.take_along_axis(device_s, fastest, axis=0)
+        is_long = device_s > np.maximum(device_s_of_fastest, HEAVY_LOAD * state.mean_gap_s)
 
         # The throughput of a server is unknown if it has other work.
-        is_own = (state.mean_neighbours_load < MAX_OTHERS_LOAD) & (
-            (state["edge_num_own"] > 0) | (state["edge_left"] == 0)
-        )
-        blocks: BoolArray = is_long & is_own & ~np.isnan(other_cost)
+        has_little_other_load = state.mean_neighbours_load < MAX_OTHERS_LOAD
+        is_ours_or_idle = (state["edge_num_own"] > 0) | (state["edge_left"] == 0)
+        knows_throughput = has_little_other_load & is_ours_or_idle
+        blocks: BoolArray = is_long & knows_throughput & ~np.isnan(other_cost)
         return blocks

@@ -1,5 +1,4 @@
-"""Queue price: the candidate with the least cost for this request and for those that wait behind
-it.
+"""Queue price: the candidate that costs least for this request and those that wait behind it.
 
 To greedy's predicted cost it adds, for the device, the uplink and the edge,
 
@@ -17,9 +16,9 @@ The price of a second includes the misses and the worse predictions that a delay
 If devices share servers, it also adds the price of the time that the others lose
 (envs/cost/fleet_price.py).
 
-With `load_factors`, it is the extended rule. That prunes nothing. In place of the rules of thumb,
-it pays for each second of device, uplink and edge, more so the more requests are in flight, and it
-has its own weight for the predicted miss.
+With `load_factors`, it is the extended heuristic, which prunes nothing. In place of the rules of
+thumb, it pays for each second of device, uplink and edge, more so the more requests are in flight,
+and it has its own weight for the predicted miss.
 
 Source: the increase of a queue's value function by one more job, as in Hyytia, Penttinen, Aalto,
 "Size- and state-aware dispatching problem with queue-specific job sizes", European Journal of
@@ -37,8 +36,9 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 
 
 class QueuePrice(Heuristic):
-    """The queue-price rule, with the cost model's `queue_factors`, `fleet_factors` and
-    `load_factors`.
+    """The queue-price heuristic.
+
+    It uses the cost model's `queue_factors`, `fleet_factors` and `load_factors`.
     """
 
     def __init__(
@@ -61,26 +61,32 @@ class QueuePrice(Heuristic):
     def compute_values(
         self, raw: RawState, factors: FloatArray | None, load_factors: FloatArray | None
     ) -> FloatArray:
-        """`values` with other factors for each request: those of `Predictor.compute_queue_cost`,
-        and LoadFactors as [7, N] or [7, 1].
+        """Compute `values` with other factors, which may differ between the requests.
+
+        Args:
+            raw: The observations of N requests.
+            factors: As for `Predictor.compute_queue_cost`.
+            load_factors: The LoadFactors of the extended heuristic, as [7, N] or [7, 1]. None
+                selects the plain heuristic, which prunes.
         """
         timeline = self.predictor.run(raw)
         cost = self.predictor.compute_queue_cost(timeline, factors)
         if load_factors is None:
             return np.where(self.pruning.find_unpruned(raw, timeline), cost, np.inf)
 
-        for_device, for_uplink, for_edge = (
-            load_factors[:3] + load_factors[3:6] * raw.num_in_flight
-        ) / self.cost_model.deadline_s
+        # The prices of a second on the device, the uplink and the edge, in units of a miss.
+        base = load_factors[:3]
+        per_request = load_factors[3:6]
+        prices = (base + per_request * raw.num_in_flight) / self.cost_model.deadline_s
+        for_device, for_uplink, for_edge = prices
         misses = (
             for_device * self._device_s + for_uplink * timeline.uplink_s + for_edge * self._edge_s
         )
-        misses += (load_factors[6] - 1) * timeline.miss / 2
-        return np.where(
-            self.predictor.find_allowed(raw, timeline).T,
-            cost + self.predictor.price_of_miss * misses,
-            np.inf,
-        )
+        miss_weight = load_factors[6]  # neutral at 1
+        misses += (miss_weight - 1) * timeline.miss / 2
+
+        allowed = self.predictor.find_allowed(raw, timeline).T
+        return np.where(allowed, cost + self.predictor.price_of_miss * misses, np.inf)
 
     def _mask_values(self, raw: RawState) -> FloatArray:
         return self.values(raw)  # as the fallback of devices, it cannot afford a second prediction

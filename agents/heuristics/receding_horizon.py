@@ -1,10 +1,9 @@
-"""Receding horizon: the candidate with the least cost for this request and the next ones, if greedy
-decides those.
+"""Receding horizon: the candidate that costs least for this request and the next ones.
 
-Later requests are assumed to arrive at the estimated rate. The queues grow by each decision's work
-and shrink with time, and the links keep their rates. Later requests are priced with this one's
-input size, machines and goals, but add the work of a usual request. Only the first decision is
-executed, and every request is planned anew.
+Later requests are assumed to arrive at the estimated rate, and greedy decides them. The queues grow
+by each decision's work and shrink with time, and the links keep their rates. Later requests are
+priced with this one's input size, machines and goals, but add the work of a usual request. Only the
+first decision is executed, and every request is planned anew.
 """
 
 from __future__ import annotations
@@ -25,9 +24,7 @@ _RATES = [ROW[f"{link}_rate_bytes_per_s"] for link in ("uplink", "wan")]
 
 
 class RecedingHorizon(Heuristic):
-    """Scores each candidate by a plan that starts with it, and in which the greedy rule decides the
-    later requests.
-    """
+    """Scores each candidate by a plan that starts with it and continues greedily."""
 
     def __init__(self, action_set: CostModel) -> None:
         super().__init__("receding-horizon", action_set)
@@ -52,13 +49,13 @@ class RecedingHorizon(Heuristic):
         # queue.
         later.uplink_outstanding_bytes += later.uplink_overdue_s * later.uplink_rate_bytes_per_s
         later.uplink_overdue_s = 0.0
+
         gap_s = 1 / np.maximum(later.arrival_rate_per_s, LEAST_RATE_PER_S)
         decided = np.repeat(np.arange(num_decisions), num)
         for _ in range(NUM_LATER):
             self.advance(later, decided, gap_s)
-            costs = np.where(
-                self.predictor.find_allowed(later).T, self.predictor.run(later).cost, np.inf
-            )
+            allowed = self.predictor.find_allowed(later).T
+            costs = np.where(allowed, self.predictor.run(later).cost, np.inf)
             decided = costs.argmin(axis=0)
             total += costs.min(axis=0).reshape(num_decisions, num)
         return total
@@ -67,7 +64,8 @@ class RecedingHorizon(Heuristic):
         """Add the work of the decisions `decided` [N] to the queues, and let `gap_s` [N] pass."""
         queues = raw.matrix
         queues[_QUEUES] = np.maximum(queues[_QUEUES] + self._work_s[:, decided] - gap_s, 0.0)
-        queues[_LINKS] = np.maximum(
-            queues[_LINKS] + self._sent_bytes[:, decided] - gap_s * queues[_RATES], 0.0
-        )
-        raw.radio_idle_s = gap_s + raw.radio_idle_s * (self._sent_bytes[0, decided] == 0)
+
+        sent_bytes = self._sent_bytes[:, decided]
+        queues[_LINKS] = np.maximum(queues[_LINKS] + sent_bytes - gap_s * queues[_RATES], 0.0)
+        radio_stays_idle = sent_bytes[0] == 0
+        raw.radio_idle_s = gap_s + raw.radio_idle_s * radio_stays_idle

@@ -1,5 +1,4 @@
-"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with
-one fixed decision.
+"""Functions that select decisions from a cost model, and a policy with one fixed decision.
 
 A cost model lists decisions with their times, bytes and errors. A decision's `cuts` (p, q) put the
 stages before p on the device, those from p to q on the edge, and the rest in the cloud. Its `exit`
@@ -26,9 +25,7 @@ Server = Literal["edge", "cloud"]
 FULL_VARIANT = "fp32"
 """The only variant that the published heuristics and the static policies use."""
 MAX_ACCURACY_LOSS = 0.01
-"""The published heuristics and the static policies send an image only in formats that reduce the
-accuracy by at most this.
-"""
+"""The most accuracy that an image format may lose, for published heuristics and static policies."""
 
 
 class Static:
@@ -54,10 +51,15 @@ class Static:
 def select(
     cost_model: CostModel, keep: Callable[[Decision, int], bool], what: str
 ) -> tuple[Decision, ...]:
-    """The decisions for which `keep(decision, end)` is true, `end` being the number of stages up to
-    the decision's exit.
+    """Return the decisions for which `keep(decision, end)` is true.
 
-    Raises InvalidDecision when there is none. `what` describes them in its message.
+    Args:
+        cost_model: The decisions to select from.
+        keep: Gets a decision, and the number of stages up to its exit.
+        what: Describes the wanted decisions in the error message.
+
+    Raises:
+        InvalidDecision: No decision is kept.
     """
     found = tuple(
         decision
@@ -75,11 +77,10 @@ def select(
 def select_single_cuts(
     cost_model: CostModel, exits: Sequence[int], server: Server, name: str
 ) -> CostModel:
-    """The cost model restricted to fp32 decisions for these exits with a single cut, between the
-    device and `server`.
+    """Restrict the cost model to fp32 decisions that split the model between device and `server`.
 
-    An image can be sent in every accurate format. Raises InvalidDecision, with the policy's `name`,
-    if there is no such decision.
+    They have a single partition point, and one of these `exits`. An image can be sent in every
+    accurate format. Raises InvalidDecision, with the policy's `name`, if there is no such decision.
     """
 
     def is_suitable(decision: Decision, end: int) -> bool:
@@ -93,15 +94,15 @@ def select_single_cuts(
 
 
 def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
-    """The decision `plain` in each image format that loses at most MAX_ACCURACY_LOSS of accuracy,
-    including the unchanged image.
+    """List the decision `plain` in each image format that loses at most MAX_ACCURACY_LOSS.
 
-    The published heuristics have no codecs. Without this choice they would send much more than a
-    learned policy.
+    The unchanged image is one of these formats. The published heuristics have no codecs, and
+    without this choice they would send much more than a learned policy.
     """
     # Once the device has computed a stage, it sends no image.
     if plain.cuts[0] > 0:
         return [plain]
+
     codecs = dict.fromkeys(
         decision.codec for decision in cost_model.decisions if is_for_images(decision.codec)
     )
@@ -109,11 +110,13 @@ def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decisi
     options = cost_model.restrict(
         [plain, *(decision for decision in encoded if decision in cost_model)]
     )
-    error = options.mean("expected_error")
+
+    errors = options.mean("expected_error")
+    max_error = errors[0] + MAX_ACCURACY_LOSS
     return [
         decision
-        for decision, each in zip(options.decisions, error, strict=True)
-        if each <= error[0] + MAX_ACCURACY_LOSS
+        for decision, error in zip(options.decisions, errors, strict=True)
+        if error <= max_error
     ]
 
 

@@ -59,7 +59,8 @@ class DecreasingTau:
         """Start a job."""
         # These arrays have one element at first, and become [N] by broadcasting.
         self._tau: NDArray[np.float64] = np.array([float(self._first_tau)])
-        self._num_rounds, self._waited_s = np.zeros((2, 1))
+        self._num_rounds = np.zeros(1)
+        self._waited_s = np.zeros(1)
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The next tau of each of N episodes, [N].
@@ -72,10 +73,10 @@ class DecreasingTau:
         )
         waited_s = self._waited_s + (num_rounds - self._num_rounds) * last_round_s
         is_over = waited_s >= self._interval_s
+
         by_loss = np.ceil(self._first_tau * np.sqrt(loss / self._initial_loss))
-        self._tau = np.where(
-            is_over, np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau)), self._tau
-        )
+        lowered = np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau))
+        self._tau = np.where(is_over, lowered, self._tau)
         self._waited_s = np.where(is_over, 0.0, waited_s)
         self._num_rounds = num_rounds.copy()
         return _round_taus(self._tau, self._taus)
@@ -85,7 +86,7 @@ class DecreasingTau:
 
 
 class ThresholdTau(NamedTuple):
-    """One tau for each of four cases: the uplink is slow or fast, and the device is busy or quiet."""
+    """One tau for each of four cases: a slow or fast uplink, and a busy or quiet device."""
 
     taus: tuple[int, ...]
     """For quiet and fast, quiet and slow, busy and fast, busy and slow."""
@@ -99,10 +100,12 @@ class ThresholdTau(NamedTuple):
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The next tau of each of N episodes, [N], by its request rate and uplink rate."""
-        case = 2 * (raw.arrival_rate_per_s > self.busy_per_s) + (
-            raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s
-        )
-        return np.array(self.taus)[case]
+        quiet, quiet_slow, busy, busy_slow = self.taus
+        is_slow = raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s
+        is_busy = raw.arrival_rate_per_s > self.busy_per_s
+        if_busy = np.where(is_slow, busy_slow, busy)
+        if_quiet = np.where(is_slow, quiet_slow, quiet)
+        return np.where(is_busy, if_busy, if_quiet)
 
     def __str__(self) -> str:
         quiet, quiet_slow, busy, busy_slow = self.taus
@@ -142,7 +145,6 @@ class RoundTimeTau(NamedTuple):
 
 def _round_taus(wanted: NDArray[np.float64], taus: NDArray[np.int64]) -> NDArray[np.int64]:
     """The nearest of `taus` to each of `wanted` [N], on a logarithmic scale."""
-    nearest: NDArray[np.int64] = taus[
-        np.abs(np.log(np.maximum(wanted, 1)[:, None] / taus)).argmin(axis=1)
-    ]
+    distances = np.abs(np.log(np.maximum(wanted, 1)[:, None] / taus))
+    nearest: NDArray[np.int64] = taus[distances.argmin(axis=1)]
     return nearest

@@ -1,6 +1,6 @@
-"""Tuned rules as text: a name, a space, and the constants that a simulator has found.
+"""Tuned heuristics as text: a name, a space, and the constants that a simulator has found.
 
-So a device needs no simulator to run them.
+With this text, a device needs no simulator to run them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import FleetFactors, LoadFactors, QueueFactors
 
 TUNED_NAMES = ("best-fixed", "queue-price-tuned")
-"""Names of the rules that agents/tuning/rules.py tunes."""
+"""Names of the heuristics that agents/tuning/rules.py tunes."""
 
 
 class _Factors(msgspec.Struct, array_like=True):
@@ -24,35 +24,33 @@ class _Factors(msgspec.Struct, array_like=True):
     load: LoadFactors | None = None
 
 
-def format_tuned(rule: BatchPolicy) -> str:
-    """The text of a tuned rule, such as `best-fixed fp32 x2 d0-e7`."""
-    if isinstance(rule, QueuePrice):
-        model = rule.cost_model
-        factors: list[object] = [model.queue_factors, model.fleet_factors]
-        if model.load_factors is not None:  # version 0.3.0 reads only the first two
-            factors.append(model.load_factors)
-        return f"{rule.name} {msgspec.json.encode(factors).decode()}"
-    return f"{rule.name} {rule.decisions[0].label()}"
+def format_tuned(heuristic: BatchPolicy) -> str:
+    """The text of a tuned heuristic, such as `best-fixed fp32 x2 d0-e7`."""
+    if not isinstance(heuristic, QueuePrice):
+        return f"{heuristic.name} {heuristic.decisions[0].label()}"
+
+    model = heuristic.cost_model
+    factors: list[object] = [model.queue_factors, model.fleet_factors]
+    if model.load_factors is not None:  # version 0.3.0 reads only the first two
+        factors.append(model.load_factors)
+    return f"{heuristic.name} {msgspec.json.encode(factors).decode()}"
 
 
 def parse_tuned(text: str, decisions: CostModel, action_set: CostModel) -> BatchPolicy:
-    """The rule in a text from `format_tuned`.
+    """Make the heuristic that a text from `format_tuned` describes.
 
     Raises InvalidDecision if its decision is not allowed, MsgspecError for invalid factors.
     """
     name, _, constants = text.partition(" ")
     if name == "best-fixed":
-        return Static(
-            name, select(decisions, lambda decision, _: decision.label() == constants, text)[0]
-        )
+        matching = select(decisions, lambda decision, _: decision.label() == constants, text)
+        return Static(name, matching[0])
 
     factors = msgspec.json.decode(constants, type=_Factors)
-    return QueuePrice(
-        replace(
-            action_set,
-            queue_factors=factors.queue,
-            fleet_factors=factors.fleet,
-            load_factors=factors.load,
-        ),
-        name,
+    tuned = replace(
+        action_set,
+        queue_factors=factors.queue,
+        fleet_factors=factors.fleet,
+        load_factors=factors.load,
     )
+    return QueuePrice(tuned, name)

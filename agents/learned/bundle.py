@@ -70,8 +70,9 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     hardware: Hardware = Hardware()
     """The machines and links that the policy was trained for."""
     settings_digest: str = ""
-    """SHA-256 of the scenario, the hyperparameters and the other arguments of the training, except
-    its seed; empty: unknown.
+    """SHA-256 of the scenario, the hyperparameters and the other arguments of the training.
+
+    The seed is left out. The digest is empty if it is unknown.
     """
 
 
@@ -131,8 +132,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     manifest: BundleManifest
     arrays: dict[str, Float32]
-    """Tensors by their names in `NetworkShape.list_tensor_shapes`; those of the tau network are
-    prefixed with TAU_PREFIX.
+    """Tensors by their names in `NetworkShape.list_tensor_shapes`.
+
+    Those of the tau network are prefixed with TAU_PREFIX.
     """
     files: BundleFiles | None = None
     """The files as they were read or written; None if the bundle was neither read nor written."""
@@ -156,12 +158,9 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)
         }
 
-        # A training job adds fields to the state. The network for requests gets weights of 0 for
-        # them.
-        arrays["state_weight"] = np.pad(
-            arrays["state_weight"],
-            [(0, 0), (0, shape.state_size - self.manifest.network.state_size)],
-        )
+        # A training job adds fields to the state, which the network for requests weights with 0.
+        num_job_fields = shape.state_size - self.manifest.network.state_size
+        arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, num_job_fields)])
         manifest = replace(
             self.manifest,
             cost_model=cost_model,
@@ -180,9 +179,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         shape = self.manifest.tau_network
         if shape is None:
             return None
-        return ScoringNetwork(
-            shape, {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()}
-        )
+        arrays = {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()}
+        return ScoringNetwork(shape, arrays)
 
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
@@ -216,9 +214,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         self.check_exits(cost_model.exit_ends)
 
     def check_exits(self, exit_ends: tuple[int, ...]) -> None:
-        """Raise InvalidBundle unless the model's exits are after as many stages as in the bundle's
-        training.
-        """
+        """Raise InvalidBundle unless the model's exits follow the same stages as in training."""
         trained = self.manifest.cost_model.exit_ends
         if trained != exit_ends:
             raise InvalidBundle(
@@ -237,19 +233,17 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     def compare_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
-        """Warnings, a line each, about another scenario name or other objective weights than in
-        training.
+        """Return a warning for the scenario name and each objective weight that has changed.
 
-        The bundle still works.
+        The bundle still works if they differ from those of its training.
         """
+        lines = []
         origin = self.manifest.provenance.scenario
+        if origin != scenario:
+            lines.append(f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}")
+
         trained = self.manifest.cost_model.objective
         given = cost_model.objective
-        if origin != scenario:
-            lines = [f"the bundle was trained for scenario {origin!r}, here it is {scenario!r}"]
-        else:
-            lines = []
-
         for name in given.__struct_fields__:
             before = getattr(trained, name)
             now = getattr(given, name)
@@ -260,17 +254,21 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         return lines
 
     def check_taus(self, job: JobTraits | JobConfig | None) -> None:
-        """Raise InvalidBundle unless the bundle was trained with this job's values of tau, or
-        without a job if there is none.
+        """Raise InvalidBundle unless the bundle was trained with this job's values of tau.
+
+        If `job` is None, it must have been trained without a job.
         """
-        trained, offered = (
-            each.taus if each is not None else () for each in (self.manifest.cost_model.job, job)
-        )
+        trained = _get_taus(self.manifest.cost_model.job)
+        offered = _get_taus(job)
         if trained != offered:
             raise InvalidBundle(
                 f"the bundle was trained to decide {_describe_taus(trained)}, this scenario needs"
                 f" {_describe_taus(offered)}; train a bundle for this scenario"
             )
+
+
+def _get_taus(job: JobTraits | JobConfig | None) -> tuple[int, ...]:
+    return () if job is None else job.taus
 
 
 def _describe_taus(taus: tuple[int, ...]) -> str:
@@ -361,6 +359,7 @@ def _read_feature_number(feature_schema: str) -> int:
 
 
 def _read(path: Path, limit: int) -> bytes:
+    """Read a regular file of at most `limit` bytes. Raises InvalidBundle."""
     try:
         status = path.stat()
         if not stat.S_ISREG(status.st_mode):
@@ -396,11 +395,9 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
         if schema == BUNDLE_SCHEMA:
             return msgspec.json.decode(data, type=BundleManifest), msgspec.json.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
-        raise InvalidBundle(
-            describe_newer_file(where, str(exc))
-            if has_unknown_name(exc)
-            else f"{where} is not a bundle manifest: {exc}"
-        ) from exc
+        if has_unknown_name(exc):
+            raise InvalidBundle(describe_newer_file(where, str(exc))) from exc
+        raise InvalidBundle(f"{where} is not a bundle manifest: {exc}") from exc
 
     if schema > BUNDLE_SCHEMA:
         raise InvalidBundle(describe_newer_file(where, f"schema {schema} against {BUNDLE_SCHEMA}"))
@@ -411,6 +408,10 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
 
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
+    """Raise InvalidBundle unless the manifest is intact, and this drlctl can run its networks.
+
+    `written` is the JSON object in the manifest's file.
+    """
     where = path / MANIFEST_NAME
     if unknown := find_unknown_fields(manifest, written, skipped={"provenance"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
@@ -422,9 +423,18 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             f" {manifest.digest[:12]}; copy the bundle again"
         )
 
+    _check_feature_schema(manifest, where)
+    _check_network_sizes(manifest, where)
+    if hash_decisions(manifest.cost_model.decisions) != manifest.action_set_digest:
+        raise InvalidBundle(
+            f"{where}: the cost model does not match the action set's digest"
+            f" {manifest.action_set_digest[:12]}; train the bundle again"
+        )
+
+
+def _check_feature_schema(manifest: BundleManifest, where: Path) -> None:
+    """Raise InvalidBundle unless the bundle was trained on the features of this drlctl."""
     schema = get_schema(manifest.cost_model)
-    num_state = len(list_state_fields(manifest.cost_model))
-    num_candidate = len(CANDIDATE_FIELDS)
     number = _read_feature_number(manifest.feature_schema)
     if number > int(SCHEMA):
         raise InvalidBundle(describe_newer_file(where, f"features {number} against {SCHEMA}"))
@@ -434,23 +444,21 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             " train it with this drlctl"
         )
 
-    job = manifest.cost_model.job
-    if _get_sizes(manifest.network) != (num_state, num_candidate):
+
+def _check_network_sizes(manifest: BundleManifest, where: Path) -> None:
+    """Raise InvalidBundle unless both networks have as many inputs as there are features."""
+    num_state = len(list_state_fields(manifest.cost_model))
+    if _get_sizes(manifest.network) != (num_state, len(CANDIDATE_FIELDS)):
         raise InvalidBundle(
             f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its"
             " features; train the bundle again"
         )
 
-    expected = (num_state, len(TAU_FIELDS)) if job is not None else None
+    expected = (num_state, len(TAU_FIELDS)) if manifest.cost_model.job is not None else None
     if _get_sizes(manifest.tau_network) != expected:
         raise InvalidBundle(
             f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features"
             f" need {expected}; train the bundle again"
-        )
-    if hash_decisions(manifest.cost_model.decisions) != manifest.action_set_digest:
-        raise InvalidBundle(
-            f"{where}: the cost model does not match the action set's digest"
-            f" {manifest.action_set_digest[:12]}; train the bundle again"
         )
 
 
@@ -461,18 +469,17 @@ def _get_sizes(network: NetworkShape | None) -> tuple[int, int] | None:
 
 
 def _list_tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
-    if manifest.tau_network is None:
-        tau_shapes = {}
-    else:
-        tau_shapes = manifest.tau_network.list_tensor_shapes()
-    return manifest.network.list_tensor_shapes() | {
-        TAU_PREFIX + name: shape for name, shape in tau_shapes.items()
-    }
+    shapes = manifest.network.list_tensor_shapes()
+    if manifest.tau_network is not None:
+        for name, shape in manifest.tau_network.list_tensor_shapes().items():
+            shapes[TAU_PREFIX + name] = shape
+    return shapes
 
 
 def _decode_weights(
     data: bytes, expected: dict[str, tuple[int, ...]], path: Path
 ) -> dict[str, Float32]:
+    """Parse the tensors, and raise InvalidBundle unless they are finite and as `expected`."""
     where = path / WEIGHTS_NAME
     try:
         tensors = parse_tensors(data)
@@ -497,16 +504,20 @@ def _decode_weights(
 
 
 def _hash_manifest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
-    """SHA-256 of the manifest's fields; with `written`, the JSON object of its file, only of the
-    fields in that file.
+    """SHA-256 of the manifest's fields.
+
+    With `written`, the JSON object in the manifest's file, only the fields in that file count.
     """
     fields = msgspec.to_builtins(manifest, order="deterministic")
-    return _sha256(msgspec.json.encode(fields if written is None else _as_written(fields, written)))
+    if written is not None:
+        fields = _as_written(fields, written)
+    return _sha256(msgspec.json.encode(fields))
 
 
 def _as_written(value: Any, written: Any) -> Any:
-    """`value` without the fields, at any depth, that `written` lacks, and with those that a newer
-    drlctl has added.
+    """Return `value` with the same fields as `written`, at any depth.
+
+    Fields that `written` lacks are dropped, and those that a newer drlctl has added are copied.
     """
     # The digest depends on the order of the fields. With unknown fields, only the file has that
     # order.

@@ -27,10 +27,9 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         """The link in words."""
-        return (
-            f"{self.rate_bytes_per_s * 8e-6:,.2f} Mbit/s, delay {self.delay_s * 1e3:.1f}"
-            f" ms{', EMULATED' if self.emulated else ''}"
-        )
+        note = ", EMULATED" if self.emulated else ""
+        rate_mbit_per_s = self.rate_bytes_per_s * 8e-6
+        return f"{rate_mbit_per_s:,.2f} Mbit/s, delay {self.delay_s * 1e3:.1f} ms{note}"
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,8 +43,9 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
         return [f"{name}: {part.describe()}" for name, part in self._collect_parts().items()]
 
     def list_differences(self, now: Hardware) -> list[str]:
-        """Warnings for a bundle that was trained for this hardware, a line for each machine or link
-        that is notably faster or slower.
+        """Return a warning for each machine or link that is notably faster or slower `now`.
+
+        `self` is the hardware for which a bundle was trained.
         """
         parts = now._collect_parts()
         return [
@@ -74,7 +74,7 @@ def derive_hardware(scenario: Scenario, profile: Profile) -> Hardware:
         name: Link(
             rate_bytes_per_s=compute_median_rate(config, measured, name),
             delay_s=config.delay_s if config.emulated else measured.delay_s,
-            # Else the scenario has a model of the measured link.
+            # If the profile has speeds, the scenario's link is a model of the measured one.
             emulated=config.emulated and profile.speeds is None,
         )
         for name, config, measured in (

@@ -1,6 +1,7 @@
 """The candidate scorer's forward pass in numpy, so that inference does not need torch.
 
-    hidden_1[k] = act(state @ state_weight.T + state_bias + asinh(ZOOM * candidates[k]) @ candidate_weight.T)
+    hidden_1[k] = act(state @ state_weight.T + state_bias
+                      + asinh(ZOOM * candidates[k]) @ candidate_weight.T)
     hidden_2[k] = act(hidden_1[k] @ hidden_weight.T + hidden_bias)
     prices[k]   = exp(hidden_2[k] @ output_weight.T + output_bias)
     logit[k]    = -prices[k] @ candidates[k]                                    masked: MASKED_LOGIT
@@ -66,8 +67,9 @@ class Weights(NamedTuple):
 
 
 def price_first_feature(shape: NetworkShape) -> Weights:
-    """Weights that prefer the candidate whose first feature is least: the cheapest decision, or the
-    tau of the first round.
+    """Make weights that prefer the candidate whose first feature is least.
+
+    That is the cheapest decision, or the tau of the first round.
     """
     arrays = {name: np.zeros(size, np.float32) for name, size in shape.list_tensor_shapes().items()}
     arrays["output_bias"][1:] = -2 * MAX_LOG_PRICE
@@ -96,17 +98,22 @@ class ScoringNetwork:
     def compute_logits(
         self, state: Float32, candidates: Float32, mask: NDArray[np.generic]
     ) -> Float32:
-        """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K].
+        """Score the K candidates of an observation. Only allowed ones pass through the network.
 
-        Or N of them, each with [N, ...].
+        For N observations, the arguments and the result have a leading axis N.
 
-        Only the allowed candidates pass through the network.
+        Args:
+            state: [S] the features of the state.
+            candidates: [K, F] the features of each candidate.
+            mask: [K] the action mask, which is 0 for a candidate that is not allowed.
+
+        Returns:
+            The logits [K].
         """
+        terms = self.price_features(state, candidates, mask)
         scores = np.empty(mask.shape, np.float32)
         scores.fill(MASKED_LOGIT)
-        scores[mask.nonzero()] = -np.add.reduce(
-            self.price_features(state, candidates, mask), axis=1
-        )
+        scores[mask.nonzero()] = -np.add.reduce(terms, axis=1)
         return scores
 
     def price_features(
@@ -118,8 +125,9 @@ class ScoringNetwork:
         """
         allowed = mask.nonzero()
         features = candidates[allowed]
+
         first = np.arcsinh(ZOOM * features).dot(self._candidate_weight)
-        # The state of each allowed candidate.
+        # `allowed[:-1]` is the observation of each allowed candidate, or () if there is only one.
         first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]
 
         second = self._activate(first, out=first).dot(self._hidden_weight)

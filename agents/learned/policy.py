@@ -40,8 +40,7 @@ class BundlePolicy:
         """Does nothing, because the policy is deterministic."""
 
     def decide(self, observation: Observation) -> Decision:
-        """The reachable candidate with the highest score, and the tau with the highest score if one
-        is to be decided.
+        """Take the reachable candidate with the highest score, and the best tau if one is due.
 
         Raises NoDecision for another model, when no candidate is reachable, and when a score is not
         finite.
@@ -72,7 +71,7 @@ class BundlePolicy:
         return replace(decision, tau=int(self._find_best_taus(features)[0]))
 
     def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
-        """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
+        """The scores [K] of all candidates, with MASKED_LOGIT for those that are not allowed."""
         features = self._encoder.encode_one(observation)
         return self._network.compute_logits(
             features.state[0], features.candidates[0], features.mask[0]

@@ -10,6 +10,7 @@ import torch
 from numpy.typing import NDArray
 from stable_baselines3 import DQN, PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
+from typing_extensions import override
 
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.scoring import (
@@ -23,10 +24,11 @@ from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
 
 class PairedPPO(PPO):
-    """PPO whose advantages are relative to other runs of the same episode, so that bursts and
-    outages add less noise.
+    """PPO whose advantages are relative to other runs of the same episode.
 
-    The environment's `group_size` says how many adjacent environments play the same episode.
+    Bursts and outages then add less noise. The environment's `group_size` says how many adjacent
+    environments play the same episode.
+
     Source: Mao et al., "Variance reduction for reinforcement learning in input-driven
     environments", ICLR 2019.
     """
@@ -43,17 +45,17 @@ class PairedPPO(PPO):
 
 
 class ExploringDQN(DQN):
-    """DQN that explores by a softmax over the Q-values of the allowed candidates, in each
-    environment independently.
+    """DQN that explores by a softmax over the Q-values of the allowed candidates.
 
-    stable-baselines3 explores uniformly, and in all environments at once. With dozens of
-    candidates, most of which are poor, this overloads the queues, and the replay buffer then
-    contains little but overload.
+    Each environment explores independently. stable-baselines3 explores uniformly, and in all
+    environments at once. With dozens of candidates, most of which are poor, this overloads the
+    queues, and the replay buffer then contains little but overload.
     """
 
     exploration_sharpness: float = 10.0
     """Inverse temperature, per unit of Q."""
 
+    @override
     def predict(
         self,
         observation: NDArray[Any] | dict[str, NDArray[Any]],
@@ -61,9 +63,7 @@ class ExploringDQN(DQN):
         episode_start: NDArray[Any] | None = None,
         deterministic: bool = False,
     ) -> tuple[NDArray[Any], tuple[NDArray[Any], ...] | None]:
-        """Actions [N]: drawn from the softmax, or those with the highest Q-values if
-        `deterministic`.
-        """
+        """Draw actions [N] from the softmax, or take the best ones if `deterministic`."""
         tensors, _ = self.policy.obs_to_tensor(observation)
         with torch.no_grad():
             q_values = self.q_net(tensors)
@@ -146,11 +146,14 @@ def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
     assert env is not None
     seen: list[Any] = [env.reset()]
     for _ in range(num_steps):
-        seen.append(env.step(agent.predict(seen[-1], deterministic=True)[0])[0])
-    standardise(
-        agent.policy,
-        {name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]},
-    )
+        actions, _ = agent.predict(seen[-1], deterministic=True)
+        features, *_ = env.step(actions)
+        seen.append(features)
+
+    samples = {
+        name: torch.from_numpy(np.concatenate([each[name] for each in seen])) for name in seen[0]
+    }
+    standardise(agent.policy, samples)
 
 
 def get_scorer(agent: BaseAlgorithm) -> CandidateScorer:

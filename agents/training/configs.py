@@ -1,4 +1,4 @@
-"""Settings of the learning algorithms. docs/train/policy.md explains them."""
+"""Hyperparameters of the learning algorithms. docs/train/policy.md explains them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the
-best network.
+"""A callback that evaluates the policy, logs the learning curve and saves the best network.
 
 The queue price is the reference in the curve. The saved result is a bundle: weights and a manifest.
 If the scenario has a federated training job, the bundle has a second network, which chooses that
@@ -28,9 +27,7 @@ from drlctl.runtime.host.progress import Progress
 
 
 class TrainingPhase(NamedTuple):
-    """The training of one of a bundle's two networks: the one for requests, or the one for a
-    training job's tau.
-    """
+    """The training of one of a bundle's two networks: that for requests, or that for tau."""
 
     prefix: str
     """Prefix of this network's tensors in the bundle."""
@@ -43,9 +40,7 @@ class TrainingPhase(NamedTuple):
 
 
 class _Episodes(NamedTuple):
-    """Held-out episodes of one kind: those of the scenario, or varied ones, which have other links
-    and loads.
-    """
+    """Held-out episodes of one kind: the scenario's, or varied ones with other links and loads."""
 
     suffix: str
     """Suffix of the names of the scores on these episodes."""
@@ -67,6 +62,7 @@ class EvalCallback(BaseCallback):
         manifest: BundleManifest,
         folder: TrainingFolder,
         phase: TrainingPhase,
+        *,
         num_evaluations: int,
         progress: Progress,
     ) -> None:
@@ -77,14 +73,14 @@ class EvalCallback(BaseCallback):
         self._progress = progress
         self._num_evaluations = num_evaluations
         share = held_out.scenario.training.varied_share
-        self._episodes = [
-            _Episodes("", held_out, 1 - share),
-            *([_Episodes(VARIED, held_out.make_varied(), share)] if share else []),
-        ]
+        self._episodes = [_Episodes("", held_out, 1 - share)]
+        if share:
+            self._episodes.append(_Episodes(VARIED, held_out.make_varied(), share))
         self._heuristic_costs = [
             each.held_out.evaluate_policy(QueuePrice(held_out.cost_model))
             for each in self._episodes
         ]
+
         self.curve: list[CurvePoint] = []
         self.best: Bundle | None = None
         self.seconds = 0.0
@@ -94,18 +90,14 @@ class EvalCallback(BaseCallback):
     def begin(self, phase: TrainingPhase) -> None:
         """Start another phase. `best` stays until a bundle has less cost."""
         self.phase = phase
-        self._due = [
-            int(step)
-            for step in np.linspace(0, phase.num_steps, self._num_evaluations + 1)
-            if step >= 1
-        ]
+        steps = np.linspace(0, phase.num_steps, self._num_evaluations + 1)
+        self._due = [int(step) for step in steps if step >= 1]
         """Steps of this phase at which an evaluation is still due."""
         if phase.prefix:  # the phase for tau: its first update imitates a rule, and may be its best
             self._due.insert(0, 1)
 
     def resume(self, timesteps: int) -> None:
-        """Continue from the run folder, `timesteps` being the steps of this phase that its
-        checkpoint has done.
+        """Continue from the run folder, whose checkpoint has done `timesteps` of this phase.
 
         Raises InvalidBundle when the folder's bundle is corrupt or was trained for another action
         set or version of the model.
@@ -160,6 +152,7 @@ class EvalCallback(BaseCallback):
         self.logger.record("evaluation/learned_cost", point.learned_cost)
         self.logger.record("evaluation/heuristic_cost", point.heuristic_cost)
         self.logger.dump(point.timesteps)
+
         text = (
             f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price"
             f" {point.heuristic_cost:.4f}"
@@ -170,17 +163,16 @@ class EvalCallback(BaseCallback):
         self._progress(text, share)
 
     def _evaluate(self) -> CurvePoint:
+        """Evaluate the present network, save it if it is the best, and extend the curve."""
         learned = {
             self.phase.prefix + name: array
             for name, array in get_scorer(self.model).arrays().items()
         }
-        arrays = learned | self.phase.others
-        bundle = Bundle(manifest=self._manifest, arrays=arrays)
+        bundle = Bundle(manifest=self._manifest, arrays=learned | self.phase.others)
         choose = make_action_selector(bundle.build_network(), bundle.build_tau_network())
         costs = [each.held_out.costs(choose) for each in self._episodes]
-        best_scores = self.best.manifest.scores if self.best else {}
-        best_costs = [best_scores.get(f"learned{each.suffix}", 0.0) for each in self._episodes]
-        is_best = self.best is None or self._weight_costs(costs) < self._weight_costs(best_costs)
+
+        is_best = self._beats_best(costs)
         if is_best:
             self.best = self._save(bundle, costs)
 
@@ -195,47 +187,44 @@ class EvalCallback(BaseCallback):
         self._folder.append(point)
         return point
 
+    def _beats_best(self, costs: Sequence[NDArray[np.float64]]) -> bool:
+        if self.best is None:
+            return True
+        scores = self.best.manifest.scores
+        best_costs = [scores.get(f"learned{each.suffix}", 0.0) for each in self._episodes]
+        return self._weight_costs(costs) < self._weight_costs(best_costs)
+
     def _weight_costs(self, costs: Sequence[Any]) -> float:
-        parts = zip(costs, self._episodes, self._heuristic_costs, strict=True)
-        return float(
-            sum(
-                np.mean(cost) * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts
-            )
-        )
+        """Sum the costs on each kind of episodes by its share, relative to the queue price's."""
+        total = 0.0
+        for cost, each, heuristic in zip(costs, self._episodes, self._heuristic_costs, strict=True):
+            unit = abs(heuristic.mean()) or 1.0  # avoids a division by zero
+            total += np.mean(cost) * each.share / unit
+        return float(total)
 
     def _save(self, bundle: Bundle, costs: Sequence[NDArray[np.float64]]) -> Bundle:
+        """Save the bundle with its scores, and those of the queue price on the same episodes."""
         scores = dict(self._manifest.scores)
-        for each, learned, rule in zip(self._episodes, costs, self._heuristic_costs, strict=True):
-            scores |= {
-                f"queue-price{each.suffix}": float(rule.mean()),
-                f"learned{each.suffix}": float(learned.mean()),
-            }
-        manifest = replace(self._manifest, scores=scores)
-        return save_bundle(
-            Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path
-        )
+        for cost, each, heuristic in zip(costs, self._episodes, self._heuristic_costs, strict=True):
+            scores[f"queue-price{each.suffix}"] = float(heuristic.mean())
+            scores[f"learned{each.suffix}"] = float(cost.mean())
+
+        scored = Bundle(manifest=replace(self._manifest, scores=scores), arrays=bundle.arrays)
+        return save_bundle(scored, self._folder.bundle_path)
 
 
 def make_action_selector(
     network: ScoringNetwork, tau_network: ScoringNetwork | None = None
 ) -> ActionSelector:
-    """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
+    """Make a function that picks the best-scoring decisions, and with `tau_network` also taus."""
 
     def choose(features: Features) -> NDArray[Any]:
-        decisions: NDArray[Any] = network.compute_logits(
-            features.state, features.candidates, features.mask
-        ).argmax(axis=1)
+        logits = network.compute_logits(features.state, features.candidates, features.mask)
+        decisions: NDArray[Any] = logits.argmax(axis=1)
         if tau_network is None or features.taus is None or features.tau_mask is None:
             return decisions
 
-        return np.stack(
-            [
-                decisions,
-                tau_network.compute_logits(features.state, features.taus, features.tau_mask).argmax(
-                    axis=1
-                ),
-            ],
-            axis=1,
-        )
+        tau_logits = tau_network.compute_logits(features.state, features.taus, features.tau_mask)
+        return np.stack([decisions, tau_logits.argmax(axis=1)], axis=1)
 
     return choose

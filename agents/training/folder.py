@@ -1,11 +1,12 @@
-"""The folder of a training run, updated at every evaluation, so that an interrupted run can be
-resumed.
+"""The folder of a training run, from which an interrupted run can be resumed.
 
-run.json          the arguments of `train`
-curve.jsonl       the learning curve: one line per evaluation on held-out episodes
-checkpoint.zip    the agent in stable-baselines3's format; taus.zip is the agent that learns tau
-bundle/           the best network so far, deployable (agents/learned/bundle.py)
-tensorboard/      the log for TensorBoard, if it was asked for
+It is updated at every evaluation:
+
+    run.json          the arguments of `train`
+    curve.jsonl       the learning curve: one line per evaluation on held-out episodes
+    checkpoint.zip    the agent in stable-baselines3's format; taus.zip is the agent that learns tau
+    bundle/           the best network so far, deployable (agents/learned/bundle.py)
+    tensorboard/      the log for TensorBoard, if it was asked for
 
 A checkpoint is a pickle, so loading it can run code. Only `train(..., resume=True)` does.
 """
@@ -63,9 +64,12 @@ class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_curve(path: Path) -> list[CurvePoint]:
-    """The points of a curve.jsonl up to the first incomplete line; none if the file does not exist."""
+    """Read a curve.jsonl up to its first incomplete line. A missing file has no points."""
+    if not path.exists():
+        return []
+
     points: list[CurvePoint] = []
-    for line in path.read_bytes().splitlines() if path.exists() else ():
+    for line in path.read_bytes().splitlines():
         try:
             points.append(msgspec.json.decode(line, type=CurvePoint))
         except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -89,8 +93,9 @@ class TrainingFolder:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
         tables = translate_renamed_keys(before.get("scenario", {}))
-        # Absent keys are defaults.
+        # Decode the scenario, so that absent keys compare as their defaults.
         before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))
+
         given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:

@@ -45,9 +45,7 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     """For DQN: the Q-value that a score of 1 stands for."""
 
     def shape(self, space: spaces.Dict) -> NetworkShape:
-        """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask"
-        [K]}.
-        """
+        """The scorer's sizes for a space {"state": [S], "candidates": [K, F], "mask": [K]}."""
         return NetworkShape(
             state_size=cast(tuple[int, ...], space["state"].shape)[0],
             candidate_size=cast(tuple[int, ...], space["candidates"].shape)[1],
@@ -68,7 +66,7 @@ class Standardiser(nn.Module):
         self.register_buffer("gain", torch.ones(size))
 
     def fit(self, samples: Tensor) -> None:
-        """`samples`: [n, size].
+        """Take the mean and the gain from `samples` [n, size].
 
         A constant feature is not enlarged, because it may vary on real nodes.
         """
@@ -139,11 +137,8 @@ class CandidateScorer(nn.Module):
         first = self._activate(
             torch.addmm(of_states.index_select(0, rows), compress(candidates), candidate_weight.T)
         )
-        prices = (
-            self.output(self._activate(self.hidden(first)))
-            .clamp(-2 * MAX_LOG_PRICE, MAX_LOG_PRICE)
-            .exp()
-        )
+        second = self._activate(self.hidden(first))
+        prices = self.output(second).clamp(-2 * MAX_LOG_PRICE, MAX_LOG_PRICE).exp()
         scores = -(prices * candidates).sum(dim=1)
         return scores.new_full(obs["mask"].shape, MASKED_LOGIT).index_put((rows, columns), scores)
 
@@ -152,10 +147,10 @@ class CandidateScorer(nn.Module):
         given = {name: torch.tensor(arrays[name]) for name in self.shape.list_tensor_shapes()}
         # The given weights take raw features, so the standardisation is taken out of them. This
         # reverses `_fold_first_layer`.
+        bias_shift = self._project_means(given["state_weight"], given["candidate_weight"])
         values = {
             "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,
-            "from_state.bias": given["state_bias"]
-            + self._project_means(given["state_weight"], given["candidate_weight"]),
+            "from_state.bias": given["state_bias"] + bias_shift,
             "from_state.weight": given["state_weight"] / self.of_state.gain,
             "hidden.bias": given["hidden_bias"],
             "hidden.weight": given["hidden_weight"],
@@ -168,13 +163,11 @@ class CandidateScorer(nn.Module):
         """Weights of state and candidate, and the bias, with the standardisation in them."""
         state_weight = self.from_state.weight * self.of_state.gain
         candidate_weight = self.from_candidate.weight * self.of_candidate.gain
-        return (
-            state_weight,
-            candidate_weight,
-            self.from_state.bias - self._project_means(state_weight, candidate_weight),
-        )
+        bias = self.from_state.bias - self._project_means(state_weight, candidate_weight)
+        return state_weight, candidate_weight, bias
 
     def _project_means(self, state_weight: Tensor, candidate_weight: Tensor) -> Tensor:
+        """What the mean features add to the first layer with these weights, [hidden]."""
         return state_weight @ self.of_state.mean + candidate_weight @ self.of_candidate.mean
 
     def arrays(self) -> dict[str, Float32]:
@@ -196,8 +189,10 @@ class CandidateScorer(nn.Module):
 
 
 class StateValue(nn.Module):
-    """The value [N, 1] of a state, from its features, those of the cheapest candidate, and the
-    allowed ones' mean.
+    """The value network.
+
+    Its inputs are the features of the state, those of the cheapest candidate, and the mean features
+    of the allowed candidates.
     """
 
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
@@ -214,10 +209,13 @@ class StateValue(nn.Module):
         """Values [N, 1]."""
         candidates = obs["candidates"]
         mask = obs["mask"]
+        # The first feature of a candidate is its cost.
         best = candidates[:, :, 0].masked_fill(mask == 0, float("inf")).argmin(dim=1)
         of_best = candidates[torch.arange(len(best)), best]
+
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
+
         inputs = [
             self.of_state(obs["state"]),
             self.of_candidate(compress(of_best)),
@@ -227,9 +225,7 @@ class StateValue(nn.Module):
 
 
 class PassThrough(BaseFeaturesExtractor):
-    """Returns the dictionary of features unchanged, because the scorer and the value network take
-    it apart themselves.
-    """
+    """Leaves the dictionary of features as it is, for the networks to unpack themselves."""
 
     def __init__(self, observation_space: spaces.Dict) -> None:
         super().__init__(observation_space, features_dim=1)
@@ -240,9 +236,7 @@ class PassThrough(BaseFeaturesExtractor):
 
 
 class CandidateScoringPolicy(ActorCriticPolicy):
-    """PPO's policy: a categorical distribution over candidates with their scores as logits, and a
-    value network.
-    """
+    """PPO's actor and critic. The candidates' scores are the logits of the action distribution."""
 
     def __init__(self, *args: Any, scoring: ScoringConfig, **kwargs: Any) -> None:
         self.scoring = scoring
@@ -262,8 +256,8 @@ class CandidateScoringPolicy(ActorCriticPolicy):
             self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs
         )  # type: ignore[call-arg]
 
+    # A read-only property is enough, because only `_build` of the base class assigns it.
     @property
-    # Only `_build` of the base class assigns it.
     def action_net(self) -> CandidateScorer:  # type: ignore[override]
         """The base class's name for the scorer."""
         return self.scorer
@@ -299,11 +293,8 @@ class ScoringQNetwork(QNetwork):
         """Q-values [N, K]; MASKED_LOGIT for candidates that are not allowed."""
         features = cast(ObsTensors, self.extract_features(obs, self.features_extractor))
         scores: Tensor = self.scorer(features)
-        return torch.where(
-            features["mask"] == 0,
-            scores,
-            self._score_unit * (scores - scores.amax(dim=1, keepdim=True)) + self.value(features),
-        )
+        advantages = self._score_unit * (scores - scores.amax(dim=1, keepdim=True))
+        return torch.where(features["mask"] == 0, scores, advantages + self.value(features))
 
 
 class CandidateScoringDQNPolicy(DQNPolicy):

@@ -1,10 +1,11 @@
-"""PPO and DQN for a training job's tau, on whole episodes, with the other runs of the same episode
-as the baseline.
+"""PPO and DQN for a training job's tau, with other runs of the same episode as the baseline.
 
-An episode has many requests and few rounds, and only the last tau that is decided in a round takes
-effect. So only those decisions are samples. The return of one is
+The agents learn from whole episodes. An episode has many requests and few rounds, and only the last
+tau that is decided in a round takes effect. So only those decisions are samples. The return of one
+is
 
-    the reward of the later requests and of the job's last loss in this run  -  its mean over the runs of the group
+    the reward of the later requests and of the job's last loss in this run
+    - its mean over the runs of the group
 
 in units of the group's standard deviation, because episodes with bad links would otherwise drown
 the others. The baseline removes the noise of arrivals and links, which a value network cannot know.
@@ -12,14 +13,18 @@ PPO takes this return as its advantage. DQN's rewards are the differences betwee
 run's decisions.
 
 A million requests are only some hundred episodes, too few to find a saving of a percent. So the
-first update imitates a tuned rule. A group is GROUP_SIZE adjacent environments that play the same
-episode. N is the number of environments, and R that of an episode's steps.
+first update imitates a tuned rule.
+
+A group is GROUP_SIZE adjacent environments that play the same episode. N is the number of
+environments, and R that of an episode's steps.
+
 Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et
 al., arXiv 2402.03300, section 4.1.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple, cast
 
@@ -39,18 +44,20 @@ from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, standard
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.offload import FeatureDict
 
 FEATURES = ("state", "candidates", "mask")
 NUM_RETURN_STEPS = 8
 """Rounds in DQN's n-step returns."""
 NUM_MINIBATCHES = 4
 LEAST_SPREAD = 1e-6
-NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE, IMITATION_LEARNING_RATE = 1500, 256, 3e-3
+NUM_IMITATION_STEPS = 1500
+IMITATION_BATCH_SIZE = 256
+IMITATION_LEARNING_RATE = 3e-3
 SHARPNESS = 4.0
-"""After the imitation, the probability of a tau falls with this power of its ratio to the rule's
-tau.
+"""How sharply the imitation prefers the rule's tau.
 
-So agents try the neighbours.
+The probability of another tau falls with this power of their ratio, so agents try the neighbours.
 """
 
 
@@ -78,25 +85,26 @@ class Decided(NamedTuple):
 def compute_group_advantages(
     request_rewards: NDArray[Any], job_rewards: NDArray[Any]
 ) -> NDArray[np.float64]:
-    """[R, N] advantage of a decision at each request.
+    """Compute the advantage [R, N] of a decision at each request.
 
-    `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes.
+    Args:
+        request_rewards: [R, N] the reward of each request.
+        job_rewards: [N] the job's reward over the whole episode.
     """
-    # [R, groups, GROUP_SIZE]: the reward from each request to the end. So row 0 has that of the
-    # whole episodes.
-    to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(
-        len(request_rewards), -1, GROUP_SIZE
-    )
-    centred = to_go - to_go.mean(axis=2, keepdims=True)
-    advantages: NDArray[np.float64] = centred / (
-        centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD
-    )
+    # The reward from each request to the end, so row 0 has that of the whole episodes.
+    to_go = request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards
+    by_group = to_go.reshape(len(request_rewards), -1, GROUP_SIZE)
+
+    centred = by_group - by_group.mean(axis=2, keepdims=True)
+    spread = centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD
+    advantages: NDArray[np.float64] = centred / spread
     return advantages.reshape(request_rewards.shape)
 
 
 def find_last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Indices of the last decision in each round, by environment and then round, for decisions in
-    the order of their time.
+    """Find the index of the last decision in each round, sorted by environment and then round.
+
+    The decisions must be in the order in which they were made.
     """
     # `unique` finds the first of each pair (environment, round), so it gets them in reverse.
     _, from_end = np.unique(np.stack([envs, rounds])[:, ::-1], axis=1, return_index=True)
@@ -110,23 +118,22 @@ def imitate(
 
     An action is an index into `taus`.
     """
-    wanted = torch.softmax(
-        -SHARPNESS * torch.from_numpy(np.abs(np.log(np.array(taus) / advised[:, None]))), dim=1
-    )
+    distances = np.abs(np.log(np.array(taus) / advised[:, None]))
+    wanted = torch.softmax(-SHARPNESS * torch.from_numpy(distances), dim=1)
+
     optimiser = torch.optim.Adam(scorer.parameters(), IMITATION_LEARNING_RATE)
     for rows in torch.randint(len(advised), (NUM_IMITATION_STEPS, IMITATION_BATCH_SIZE)):
         scores = scorer({name: values[rows] for name, values in seen.items()})
         optimiser.zero_grad()
-        # torch does not type it.
-        torch.nn.functional.cross_entropy(scores, wanted[rows]).backward()  # type: ignore[no-untyped-call]
+        loss = torch.nn.functional.cross_entropy(scores, wanted[rows])
+        loss.backward()  # type: ignore[no-untyped-call]  # torch does not type it
         optimiser.step()
 
 
 def find_later_samples(
     envs: NDArray[np.int64], num_steps: int
 ) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
-    """The index of the sample `num_steps` rounds after each one, and whether its run ends before
-    that.
+    """Find the sample `num_steps` rounds after each one, and whether its run ends before that.
 
     `envs` [n] is sorted.
     """
@@ -156,58 +163,64 @@ def play_episodes(agent: BaseAlgorithm) -> tuple[Decided, NDArray[np.float64]] |
         return None
 
     decided = decided.select(find_last_of_rounds(decided.env, decided.round))
-    return decided, compute_group_advantages(request_rewards, job_rewards)[
-        decided.request, decided.env
-    ]
+    advantages = compute_group_advantages(request_rewards, job_rewards)
+    return decided, advantages[decided.request, decided.env]
 
 
 def _run_episodes(
     env: TauEnv, scorer: CandidateScorer, seed: int
 ) -> tuple[Decided, NDArray[np.float64], NDArray[np.float64]]:
-    """All decisions, the rewards for requests [R, N], and those for the job [N].
-
-    Taus are drawn from the softmax of the scores, which is both PPO's policy and DQN's exploration.
-    """
+    """Return all decisions, the rewards for requests [R, N], and those for the job [N]."""
     features, _ = env.reset(seed=seed)
     parts: list[Decided] = []
     request_rewards: list[NDArray[np.float64]] = []
     job_rewards = np.zeros(env.num_envs)
+
     while True:  # all episodes have the same number of steps, and end together
         actions = np.zeros(env.num_envs, np.int64)
         due = env.get_job_row("tau_due").nonzero()[0]
         if len(due):
-            seen = [features[name][due] for name in FEATURES]
-            with torch.no_grad():
-                log_probabilities = torch.log_softmax(scorer(_to_tensors(*seen)), dim=1)
-            drawn = torch.multinomial(log_probabilities.exp(), 1)
-            actions[due] = drawn[:, 0].numpy()
-            log_probability = log_probabilities.gather(1, drawn)[:, 0].numpy()
-            env_request_round = (
-                due,
-                np.full(len(due), len(request_rewards)),
-                env.get_job_row("num_rounds")[due].astype(np.int64),
-            )
-            parts.append(
-                Decided._make(
-                    [
-                        *seen,
-                        actions[due],
-                        log_probability,
-                        *env_request_round,
-                        env.advise_taus()[due],
-                    ]
-                )
-            )
+            part = _draw_taus(env, scorer, features, due, request=len(request_rewards))
+            actions[due] = part.action
+            parts.append(part)
 
         features, rewards, terminated, _, infos = env.step(actions)
         request_rewards.append(rewards - infos["job_reward"])
         job_rewards += infos["job_reward"]
         if terminated.any():
-            return (
-                Decided._make(map(np.concatenate, zip(*parts, strict=True))),
-                np.array(request_rewards),
-                job_rewards,
-            )
+            break
+
+    decided = Decided._make(map(np.concatenate, zip(*parts, strict=True)))
+    return decided, np.array(request_rewards), job_rewards
+
+
+def _draw_taus(
+    env: TauEnv,
+    scorer: CandidateScorer,
+    features: FeatureDict,
+    due: NDArray[np.int64],
+    request: int,
+) -> Decided:
+    """Decide a tau in each of the environments `due`, at step `request` of their episodes.
+
+    Taus are drawn from the softmax of the scores, which is both PPO's policy and DQN's exploration.
+    """
+    state, candidates, mask = (features[name][due] for name in FEATURES)
+    with torch.no_grad():
+        log_probabilities = torch.log_softmax(scorer(_to_tensors(state, candidates, mask)), dim=1)
+    actions = torch.multinomial(log_probabilities.exp(), 1)
+
+    return Decided(
+        state=state,
+        candidates=candidates,
+        mask=mask,
+        action=actions[:, 0].numpy(),
+        log_probability=log_probabilities.gather(1, actions)[:, 0].numpy(),
+        env=due,
+        request=np.full(len(due), request),
+        round=env.get_job_row("num_rounds")[due].astype(np.int64),
+        advised_tau=env.advise_taus()[due],
+    )
 
 
 class TauPPO(PPO):
@@ -225,15 +238,13 @@ class TauPPO(PPO):
         rollout_buffer: RolloutBuffer,
         n_rollout_steps: int,
     ) -> bool:
-        """Run the episodes, and replace the rollout buffer by one with the decisions that took
-        effect.
-        """
+        """Run the episodes, and fill a new rollout buffer with the decisions that took effect."""
         callback.on_rollout_start()
         samples = play_episodes(self)
         self._has_samples = samples is not None
         if samples is not None:
             self.rollout_buffer = self._build_buffer(*samples)
-            self.batch_size = -(-self.rollout_buffer.buffer_size // NUM_MINIBATCHES)  # rounded up
+            self.batch_size = math.ceil(self.rollout_buffer.buffer_size / NUM_MINIBATCHES)
         callback.on_rollout_end()
         return callback.on_step()
 
@@ -296,13 +307,12 @@ class TauDQN(ExploringDQN):
             super().train(gradient_steps, batch_size)
 
     def _remember(self, decided: Decided, returns: NDArray[np.float64]) -> None:
+        """Add each decision to the replay buffer, as a transition over NUM_RETURN_STEPS rounds."""
         later, is_over = find_later_samples(decided.env, NUM_RETURN_STEPS)
         rewards = returns - np.where(is_over, 0.0, returns[later])
         for row, later_row in enumerate(later):
-            seen, seen_later = (
-                {name: getattr(decided, name)[index] for name in FEATURES}
-                for index in (row, later_row)
-            )
+            seen = {name: getattr(decided, name)[row] for name in FEATURES}
+            seen_later = {name: getattr(decided, name)[later_row] for name in FEATURES}
             self.replay_buffer.add(
                 seen, seen_later, decided.action[row], rewards[row], is_over[row], [{}]
             )

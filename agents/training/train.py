@@ -1,5 +1,4 @@
-"""Train a policy in the simulator and save it as a bundle: a folder with the weights and a
-manifest.
+"""Train a policy in the simulator, and save it as a bundle of weights and a manifest.
 
 PPO or DQN starts from random weights, or fine-tunes the pretrained policy. The heuristics only give
 reference scores. The devices of a fleet share the policy and the reward. A scenario may also run a
@@ -79,10 +78,10 @@ from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
-NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
-"""Most held-out episodes in the compiled and in the event-driven simulator. 192 show a difference
-of about 1 %.
-"""
+NUM_HELD_OUT = 192
+"""Most held-out episodes in the compiled simulator. They show a difference of about 1 %."""
+NUM_HELD_OUT_SLOW = 48
+"""Most held-out episodes in the event-driven simulator."""
 FEWEST_HELD_OUT = 4
 NUM_EVALUATIONS = 10
 """Evaluations during the training for one device. A fleet has fewer, because each takes longer."""
@@ -117,9 +116,9 @@ class TrainResult(msgspec.Struct, frozen=True, kw_only=True):
         """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
         scores = self.bundle.manifest.scores
         learned = scores["learned"]
-        rule = scores["queue-price"]
+        heuristic = scores["queue-price"]
         # With a training job, costs may be negative.
-        return (rule - learned) / abs(rule) if rule else 0.0
+        return (heuristic - learned) / abs(heuristic) if heuristic else 0.0
 
 
 def train(
@@ -142,134 +141,119 @@ def train(
     tau_share: float = TAU_SHARE,
     executor: Executor | None = None,
 ) -> TrainResult:
-    """Train a policy for one scenario.
+    """Train a policy for one scenario. The same arguments give the same network.
 
-    Writes the run folder `out_dir` (agents/training/folder.py) during training.
-
-    `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the action set.
-    The policy is evaluated on `num_held_out` episodes once before training and `num_evaluations`
-    times during it. `progress` is called after each evaluation. The bundle has the network that
-    costs least there. By default the evaluations take about as many steps as the training. The same
-    arguments give the same network. The share `training.varied_share` of the training for requests
-    and of that comparison has other links and loads. Under goals, rewards and scores include the
-    prices of `fix_prices`. `fine_tune`: start from the pretrained policy, after a search with as
-    many further steps as the requests get has fitted its prices to the scenario
-    (agents/tuning/network_prices.py).
-
-    `resume` continues from the folder's checkpoint, if there is one. It needs the same arguments as
-    before, and a folder that you trust, because loading a checkpoint can run code. `tensorboard`
-    writes a log for TensorBoard into the folder.
+    The policy is evaluated on held-out episodes once before training, and at intervals during it.
+    The bundle has the network that costs least there. By default the evaluations take about as many
+    steps as the training. The share `training.varied_share` of the training for requests and of
+    that comparison has other links and loads. Under goals, rewards and scores include the prices of
+    `fix_prices`.
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the
     queue price. The first steps train the policy for requests at this tau. The policy for tau then
-    imitates the best tuned rule, and `algo` goes on from there (agents/training/tau_agents.py), for
-    `tau_share` of the steps. If that is 1, the initial network decides the requests. With an
-    `executor`, that rule is tuned there during the first steps.
+    imitates the best tuned rule, and `algo` goes on from there (agents/training/tau_agents.py).
 
-    Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is
-    resumed with other arguments or from a damaged checkpoint, InvalidBundle when it is for another
-    action set, InvalidConfig when `fine_tune` meets another network, and OSError.
+    Args:
+        scenario: The scenario to train for.
+        profile: The measurements of the scenario's model and machines.
+        algo: "ppo" or "dqn".
+        seed: The seed of the training.
+        timesteps: The number of steps, by default the scenario's.
+        num_envs: The number of environments, by default the scenario's.
+        out_dir: The run folder (agents/training/folder.py), which is written during training.
+        progress: Called after each evaluation.
+        config: The hyperparameters, by default the scenario's.
+        decisions: The candidates, by default the action set.
+        num_evaluations: The number of evaluations during training.
+        num_held_out: The number of episodes of each evaluation.
+        resume: Continue from the folder's checkpoint, if there is one. This needs the same
+            arguments as before, and a folder that you trust, because loading a checkpoint can run
+            code.
+        tensorboard: Write a log for TensorBoard into the folder.
+        fine_tune: Start from the pretrained policy. A search first fits its prices to the scenario
+            (agents/tuning/network_prices.py), with as many further steps as the requests get.
+        tau_share: The share of the steps that train the policy for tau. If it is 1, the initial
+            network decides the requests.
+        executor: Tunes the rule for tau while the first steps run.
+
+    Raises:
+        InvalidProfile: The profile does not match the scenario.
+        InvalidInput: A run is resumed with other arguments, or from a damaged checkpoint.
+        InvalidBundle: The resumed run is for another action set.
+        InvalidConfig: With `fine_tune`, the configured network differs from the pretrained one.
+        OSError: The folder cannot be read or written.
     """
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
-    settings = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
-    chosen = decisions or build_action_set_costs(scenario, profile).decisions
-    num_envs = num_envs or scenario.training.num_envs or (128 if timesteps >= 150_000 else 64)
+    config = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
+    decisions = decisions or build_action_set_costs(scenario, profile).decisions
+    num_envs = num_envs or _choose_num_envs(scenario, timesteps)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
-    held_out = HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out)
-    if tau_costs := evaluate_fixed_taus(held_out):
-        held_out = held_out.replace_first_tau(min(tau_costs, key=tau_costs.__getitem__))
+
+    held_out = HeldOut(fix_prices(scenario, profile, decisions), profile, decisions, num_held_out)
+    held_out, tau_scores = _choose_first_tau(held_out)
 
     # Training adds the goals' prices to the objective. The bundle keeps the original objective,
     # because devices add their own prices.
     bundle_cost_model = replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
-    find_tau_rule: Callable[[], TauControl] = partial(
-        _tune_tau_rule, scenario, profile, num_held_out
-    )
-    if executor is not None and scenario.job is not None:
-        find_tau_rule = executor.submit(find_tau_rule).result
-
-    scores = evaluate_references(held_out) | {
-        f"queue-price, tau {tau}": cost for tau, cost in tau_costs.items()
-    }
-    env = OffloadVectorEnv(
-        scenario,
-        profile,
-        num_envs,
-        decisions=chosen,
-        shaping=settings.shaping,
-        looks_ahead=True,
-        autoreset_mode="SameStep",
-        # Drawing more would outlast a short training.
-        pool_size=min(POOL_SIZE, timesteps // (4 * scenario.workload.num_requests)),
-        varied_share=scenario.training.varied_share,
-    )
-    cost_model = env.cost_model
-    usual_cost = scores["queue-price"]
-
-    # That score includes the training job, so measure the requests without it.
-    if scenario.job is not None:
-        usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
-
-    start = load_pretrained_network(cost_model) if fine_tune else None
-    agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start)
-    job = cost_model.job
-    fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None
-    tau_steps = 0 if job is None else int(timesteps * tau_share)
     request = RunRequest(
         scenario=scenario,
         algo=algo,
         seed=seed,
         timesteps=timesteps,
         num_envs=num_envs,
-        config=settings,
+        config=config,
         fine_tune=fine_tune,
     )
+    find_tau_rule = _start_tau_tuning(scenario, profile, num_held_out, executor)
+    scores = evaluate_references(held_out) | tau_scores
+
+    env = _make_vector_env(request, profile, decisions)
+    usual_cost = _find_usual_cost(held_out, env.cost_model, scores)
+    start = load_pretrained_network(env.cost_model) if fine_tune else None
+    agent = make_agent(_wrap(env, config, usual_cost), config, seed, start)
+
+    has_job = env.cost_model.job is not None
+    fixed_tau = None
+    tau_steps = 0
+    if has_job:
+        fixed_tau = make_fixed_tau_network(env.cost_model)
+        tau_steps = int(timesteps * tau_share)
+    request_steps = timesteps - tau_steps
     provenance = _build_provenance(request, profile, (tau_steps, num_evaluations, num_held_out))
     manifest = _build_manifest(agent, bundle_cost_model, provenance, scores, fixed_tau)
+
     folder = TrainingFolder(out_dir)
-    tau_arrays = (
-        {TAU_PREFIX + name: array for name, array in fixed_tau.arrays.items()} if fixed_tau else {}
-    )
-    request_phase = TrainingPhase(prefix="", others=tau_arrays, num_steps=timesteps - tau_steps)
     eval_callback = EvalCallback(
         held_out,
         manifest,
         folder,
-        request_phase,
-        num_evaluations if job is None else max(1, num_evaluations // 2),
-        progress,
+        _make_request_phase(fixed_tau, request_steps),
+        num_evaluations=max(1, num_evaluations // 2) if has_job else num_evaluations,
+        progress=progress,
     )
+    resumed = folder if resume else None
     _open_folder(folder, request, resume=resume)
-    logger = (
-        configure(str(folder.path / "tensorboard"), ["tensorboard"])
-        if tensorboard
-        else Logger(None, [])
-    )
-    if start is not None and not (resume and folder.can_resume(CHECKPOINT_NAME)):
-        tuned = tune_prices(start, scenario, profile, chosen, request_phase.num_steps, progress)
-        if tuned is not None:
-            _load_weights(agent, min(start, tuned, key=eval_callback.compute_relative_cost))
+    logger = _make_logger(folder, tensorboard=tensorboard)
+
+    if start is not None and not _has_checkpoint(resumed, CHECKPOINT_NAME):
+        tuned = tune_prices(
+            start, scenario, profile, decisions, num_steps=request_steps, progress=progress
+        )
+        _load_cheaper_weights(agent, start, tuned, eval_callback)
 
     # Phase 1 trains the policy for requests. A checkpoint of phase 2 shows that it is over.
-    if not (resume and folder.can_resume(TAUS_NAME)):
-        learn(agent, eval_callback, folder if resume else None, logger)
+    if not _has_checkpoint(resumed, TAUS_NAME):
+        learn(agent, eval_callback, resumed, logger)
 
     # Phase 2 trains the policy for tau, while the result of phase 1 decides the requests.
-    if job is not None:
+    if has_job:
         best = eval_callback.best or eval_callback.load()
-        request_arrays = {
-            name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)
-        }
-        eval_callback.begin(
-            TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, request_phase.num_steps)
-        )
+        eval_callback.begin(_make_tau_phase(best, tau_steps, first_step=request_steps))
         tau_env = _make_tau_env(held_out, profile, num_envs, best, find_tau_rule())
-        learn(
-            make_tau_agent(tau_env, algo, seed), eval_callback, folder if resume else None, logger
-        )
+        learn(make_tau_agent(tau_env, algo, seed), eval_callback, resumed, logger)
 
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
@@ -280,12 +264,73 @@ def train(
     )
 
 
+def _choose_num_envs(scenario: Scenario, timesteps: int) -> int:
+    if scenario.training.num_envs:
+        return scenario.training.num_envs
+    return 128 if timesteps >= 150_000 else 64
+
+
+def _choose_first_tau(held_out: HeldOut) -> tuple[HeldOut, dict[str, float]]:
+    """Return the episodes with the cheapest fixed tau as their first, and the score of each tau.
+
+    Without a training job, the episodes are unchanged and there are no scores.
+    """
+    costs = evaluate_fixed_taus(held_out)
+    if not costs:
+        return held_out, {}
+
+    best_tau = min(costs, key=costs.__getitem__)
+    scores = {f"queue-price, tau {tau}": cost for tau, cost in costs.items()}
+    return held_out.replace_first_tau(best_tau), scores
+
+
+def _make_vector_env(
+    request: RunRequest, profile: Profile, decisions: tuple[Decision, ...]
+) -> OffloadVectorEnv:
+    """Make the simulated environments of the training for requests, without wrappers."""
+    scenario = request.scenario
+    return OffloadVectorEnv(
+        scenario,
+        profile,
+        request.num_envs,
+        decisions=decisions,
+        shaping=request.config.shaping,
+        looks_ahead=True,
+        autoreset_mode="SameStep",
+        # Drawing more would outlast a short training.
+        pool_size=min(POOL_SIZE, request.timesteps // (4 * scenario.workload.num_requests)),
+        varied_share=scenario.training.varied_share,
+    )
+
+
+def _find_usual_cost(held_out: HeldOut, cost_model: CostModel, scores: dict[str, float]) -> float:
+    """The queue price's mean cost of a request, without the reward of a training job."""
+    if held_out.scenario.job is None:
+        return scores["queue-price"]
+    # That score includes the training job, so measure the requests without it.
+    return float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
+
+
+def _make_request_phase(fixed_tau: Weights | None, num_steps: int) -> TrainingPhase:
+    """The phase that trains the network for requests, beside the network `fixed_tau` if any."""
+    tau_arrays = {}
+    if fixed_tau is not None:
+        tau_arrays = {TAU_PREFIX + name: array for name, array in fixed_tau.arrays.items()}
+    return TrainingPhase(prefix="", others=tau_arrays, num_steps=num_steps)
+
+
+def _make_tau_phase(bundle: Bundle, num_steps: int, first_step: int) -> TrainingPhase:
+    """The phase that trains the network for tau, beside the bundle's network for requests."""
+    request_arrays = {
+        name: array for name, array in bundle.arrays.items() if not name.startswith(TAU_PREFIX)
+    }
+    return TrainingPhase(TAU_PREFIX, request_arrays, num_steps, TAUS_NAME, first_step)
+
+
 def _make_tau_env(
     held_out: HeldOut, profile: Profile, num_envs: int, requests: Bundle, imitated: TauControl
 ) -> TauEnv:
-    """The environment in which the policy for tau learns, while the bundle's network decides the
-    requests.
-    """
+    """Make the environment for learning tau, in which the bundle's network decides the requests."""
     # A run is one environment. The runs of a group play the same episode, so that their rewards
     # differ only by their decisions.
     num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
@@ -303,39 +348,62 @@ def _make_tau_env(
     return TauEnv(runs, make_action_selector(requests.build_network()), imitated.rule)
 
 
+def _start_tau_tuning(
+    scenario: Scenario, profile: Profile, num_episodes: int, executor: Executor | None
+) -> Callable[[], TauControl]:
+    """Return a function that gives the tuned rule for tau, which the agent imitates.
+
+    With an executor, the tuning starts there now. Otherwise it runs when the function is called.
+    """
+    tune = partial(_tune_tau_rule, scenario, profile, num_episodes)
+    if executor is None or scenario.job is None:
+        return tune
+    return executor.submit(tune).result
+
+
 def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:
     return TauTuner(scenario, profile, num_episodes, TAU_VARIED_SHARE).tune_best_reactive()
 
 
 def _count_held_out(scenario: Scenario, num_steps: int) -> int:
     """The number of held-out episodes that, with as many varied ones, take about `num_steps`."""
-    most = scenario.scale_episodes(
-        NUM_HELD_OUT_SLOW if list_event_driven_features(scenario) else NUM_HELD_OUT
-    )
+    is_slow = bool(list_event_driven_features(scenario))
+    most = scenario.scale_episodes(NUM_HELD_OUT_SLOW if is_slow else NUM_HELD_OUT)
     return min(most, max(FEWEST_HELD_OUT, num_steps // (2 * scenario.num_requests)))
 
 
 def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: float) -> SB3VecEnv:
     """The environment in which the policy for requests learns.
 
-    `usual_cost`: the rule's mean cost of a request.
+    `usual_cost` is the queue price's mean cost of a request.
     """
     cost_model = env.cost_model
     # In this unit a usual request costs about USUAL_COST. A small share of a miss is added, as in
     # the scaling of the features.
-    unit = (
-        usual_cost + LEAST_RISK * price_miss(cost_model.objective, cost_model.deadline_s)
-    ) / USUAL_COST
+    miss_cost = price_miss(cost_model.objective, cost_model.deadline_s)
+    unit = (usual_cost + LEAST_RISK * miss_cost) / USUAL_COST
+
     group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
     request_env = RequestEnv(env, cost_model, group_size)
     return scale_rewards(request_env, settings.reward_scale / unit, usual_cost)
 
 
 def _open_folder(folder: TrainingFolder, request: RunRequest, *, resume: bool) -> None:
+    """Check the arguments of a run that is resumed, or begin a new run."""
     if resume and folder.can_resume(CHECKPOINT_NAME):
         folder.check_same(request)
     else:
         folder.begin(request)
+
+
+def _has_checkpoint(resumed: TrainingFolder | None, name: str) -> bool:
+    return resumed is not None and resumed.can_resume(name)
+
+
+def _make_logger(folder: TrainingFolder, *, tensorboard: bool) -> Logger:
+    if tensorboard:
+        return configure(str(folder.path / "tensorboard"), ["tensorboard"])
+    return Logger(None, [])
 
 
 def learn(
@@ -344,13 +412,15 @@ def learn(
     resumed: TrainingFolder | None,
     logger: Logger,
 ) -> None:
-    """Train the agent for the callback's phase, from the phase's checkpoint in the folder `resumed`
-    if there is one.
+    """Train the agent for the callback's phase.
+
+    If the folder `resumed` has a checkpoint of that phase, training continues from there.
     """
     phase = eval_callback.phase
     if resumed is not None and resumed.can_resume(phase.checkpoint):
         agent = resumed.load_checkpoint(agent, phase.checkpoint)
         eval_callback.resume(agent.num_timesteps)
+
     agent.set_logger(logger)
     agent.learn(
         max(0, phase.num_steps - agent.num_timesteps),
@@ -375,19 +445,22 @@ def make_agent(
 
     Raises InvalidConfig if `start` has another shape than the configured network.
     """
-    agent = (
-        make_ppo(env, config, seed, PairedPPO)
-        if isinstance(config, PPOConfig)
-        else make_dqn(env, config, seed)
-    )
+    agent: PPO | ExploringDQN
+    if isinstance(config, PPOConfig):
+        agent = make_ppo(env, config, seed, PairedPPO)
+    else:
+        agent = make_dqn(env, config, seed)
     fit_inputs(agent)
-    if start is not None:
-        if start.shape != (shape := get_scorer(agent).shape):
-            raise InvalidConfig(
-                f"the pretrained network is {start.shape}, but the settings ask for {shape}; train"
-                " from scratch"
-            )
-        _load_weights(agent, start)
+    if start is None:
+        return agent
+
+    shape = get_scorer(agent).shape
+    if start.shape != shape:
+        raise InvalidConfig(
+            f"the pretrained network is {start.shape}, but the settings ask for {shape}; train"
+            " from scratch"
+        )
+    _load_weights(agent, start)
     return agent
 
 
@@ -395,6 +468,14 @@ def _load_weights(agent: BaseAlgorithm, weights: Weights) -> None:
     for module in agent.policy.modules():  # DQN has a second scorer in its target network
         if isinstance(module, CandidateScorer):
             module.load(weights.arrays)
+
+
+def _load_cheaper_weights(
+    agent: BaseAlgorithm, start: Weights, tuned: Weights | None, eval_callback: EvalCallback
+) -> None:
+    """Give the agent whichever weights cost less on the held-out episodes, if there are two."""
+    if tuned is not None:
+        _load_weights(agent, min(start, tuned, key=eval_callback.compute_relative_cost))
 
 
 def make_fixed_tau_network(cost_model: CostModel) -> Weights:

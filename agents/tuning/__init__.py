@@ -1,3 +1,1 @@
-"""Policies that need the simulator: tuned rules, the clairvoyant bound, and the held-out episodes
-that judge them.
-"""
+"""Tuned heuristics, the clairvoyant bound and held-out episodes, all of which need a simulator."""

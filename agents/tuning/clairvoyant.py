@@ -1,10 +1,10 @@
-"""Clairvoyant: an estimate of what foresight can save, from rollouts in the simulator that know
-future arrivals and link rates.
+"""Clairvoyant: an estimate of what it would save to know future arrivals and link rates.
 
 For every request it tries the candidates that the queue price likes best, each in a copy of the
-running episode. There the queue price decides the next requests, with the arrivals and rates that
-will really come. The candidate with the least total cost is executed. This improves on the queue
-price, but it is not the optimum, so a policy can cost less. Reports still call it a "bound".
+running episode. In these rollouts the queue price decides the next requests, with the arrivals and
+rates that will really come. The candidate with the least total cost is executed. This improves on
+the queue price, but it is not the optimum, so a policy can cost less. Reports still call it a
+"bound".
 
 Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms for combinatorial
 optimization", 1997.
@@ -59,21 +59,21 @@ def find_clairvoyant_actions(
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
 ) -> ClairvoyantPlan:
-    """The clairvoyant choice for each request, as indices into `decisions` (default: the action
-    set).
+    """Find the clairvoyant choice for each request, as indices into `decisions`.
 
-    It does not know which answers will be wrong, only how likely that is. `scenario` should have
-    tuned `queue_factors` (agents/tuning/queue_factors.py). Raises InvalidConfig for a scenario that
-    only the event-driven simulator models, or with a training job or several devices.
+    `decisions` default to the action set. The search does not know which predictions will be wrong,
+    only how likely that is. `scenario` should have tuned `queue_factors`
+    (agents/tuning/queue_factors.py).
+
+    Raises InvalidConfig for a scenario that only the event-driven simulator models, or with a
+    training job or several devices.
     """
-    others = {
-        "a training job": scenario.job is not None,
-        "several devices": scenario.topology.num_devices > 1,
-    }
-    if reasons := (
-        *list_event_driven_features(scenario),
-        *(name for name, is_used in others.items() if is_used),
-    ):
+    reasons = list(list_event_driven_features(scenario))
+    if scenario.job is not None:
+        reasons.append("a training job")
+    if scenario.topology.num_devices > 1:
+        reasons.append("several devices")
+    if reasons:
         raise InvalidConfig(
             f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name}"
             f" has {reasons[0]}"
@@ -82,18 +82,19 @@ def find_clairvoyant_actions(
     cost_model = build_action_set_costs(scenario, profile, split, decisions)
     check_no_cascades(cost_model)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
-    rule = QueuePrice(cost_model)
+    heuristic = QueuePrice(cost_model)
+
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
-    plans = [_plan_block(setup, rule, block) for block in blocks]
+    plans = [_plan_block(setup, heuristic, block) for block in blocks]
     return ClairvoyantPlan(*np.concatenate(plans, axis=1))
 
 
-def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> ClairvoyantPlan:
+def _plan_block(setup: Setup, heuristic: QueuePrice, seeds: Sequence[int]) -> ClairvoyantPlan:
     """Plan these episodes at once.
 
     Each runs in several equal environments, and copy c tries the c-th best candidate.
     """
-    num_tried = min(NUM_TRIED, len(rule.decisions))
+    num_tried = min(NUM_TRIED, len(heuristic.decisions))
     envs = np.arange(len(seeds) * num_tried)  # [N]; the copies of an episode are adjacent
     # [N] each: the episode of an environment, and which copy of it that is.
     episode, rank = np.divmod(envs, num_tried)
@@ -104,16 +105,14 @@ def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> Clairvo
     batch.start(Pool(setup, seeds), episode, episode)
     while not batch.over:
         raw = batch.observe()
-        # [decisions, N]
-        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)
-
-        # [decisions, N] indices of decisions.
+        allowed = heuristic.predictor.find_allowed(raw).T
+        values = np.where(allowed, heuristic.values(raw), np.inf)  # [decisions, N]
         cheapest_first = values.argsort(axis=0, kind="stable")
         tried = cheapest_first[rank, envs]  # [N] the decision that each environment tries
 
-        # [N]; fewer than `num_tried` decisions may be allowed.
-        allowed = np.isfinite(values[tried, envs])
-        costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried), np.inf)
+        # Fewer than `num_tried` decisions may be allowed.
+        is_usable = np.isfinite(values[tried, envs])
+        costs = np.where(is_usable, _run_rollout(batch.copy(), heuristic, tried), np.inf)
         best_rank = costs.reshape(len(seeds), num_tried).argmin(axis=1)  # [seeds]
 
         # [seeds] the decision of each episode's cheapest copy.
@@ -124,9 +123,10 @@ def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> Clairvo
     return plan
 
 
-def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> FloatArray:
-    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of NUM_LATER
-    more that the rule decides.
+def _run_rollout(batch: EpisodeBatch, heuristic: QueuePrice, first: np.ndarray) -> FloatArray:
+    """Take the decisions `first` [N], and let the heuristic decide NUM_LATER more requests.
+
+    Returns the cost [N] of all these requests, and of those that were unfinished before.
     """
     cost = np.zeros(len(first))
     actions = first
@@ -136,5 +136,5 @@ def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> Fl
         if batch.over:
             return cost
         if index < NUM_LATER:
-            actions = rule.choose(batch.observe())
+            actions = heuristic.choose(batch.observe())
     return cost + batch.compute_pending_cost()

@@ -1,5 +1,4 @@
-"""The cross-entropy method, which searches for the positive factors that cost least in simulated
-episodes.
+"""The cross-entropy method, which searches for the positive factors that cost least.
 
 Each round draws sets of factors from a log-normal distribution, and simulates all of them on the
 same episodes. It then fits the distribution to the best quarter.
@@ -34,6 +33,7 @@ class Effort(msgspec.Struct, frozen=True):
     num_final: int = 0
     """Number of episodes of the caller's comparison at the end, and of each step after it."""
     max_steps: int = 0
+    """Most steps of the caller's local search after that comparison."""
 
 
 def search_factors(
@@ -42,9 +42,16 @@ def search_factors(
     first_spread: float | Sequence[float],
     effort: Effort,
 ) -> tuple[FloatArray, range]:
-    """The factors [F] that the search ends with, and unused seeds for the comparison at the end.
+    """Search for the factors with the least simulated cost.
 
-    `first_spread`: the standard deviation of the first round's logarithms.
+    Args:
+        simulate: Gives the mean cost of each set of factors.
+        start: [F] the centre of the first round.
+        first_spread: The standard deviation of the first round's logarithms.
+        effort: The size of the search.
+
+    Returns:
+        The factors [F] that the search ends with, and unused seeds for the comparison at the end.
     """
     rng = np.random.default_rng(0)
     seed = FIRST_SEED
@@ -52,9 +59,9 @@ def search_factors(
     spread = np.full(len(start), first_spread)
 
     for _ in range(effort.num_rounds):
-        drawn = centre + spread * rng.standard_normal((effort.num_factors, len(start)))
-        costs = simulate(np.exp(drawn), range(seed, seed + effort.num_episodes))
-        best = drawn[costs.argsort()[: effort.num_factors // 4]]
+        log_factors = centre + spread * rng.standard_normal((effort.num_factors, len(start)))
+        costs = simulate(np.exp(log_factors), range(seed, seed + effort.num_episodes))
+        best = log_factors[costs.argsort()[: effort.num_factors // 4]]
         centre = best.mean(axis=0)
         spread = best.std(axis=0)
         seed += effort.num_episodes

@@ -1,5 +1,4 @@
-"""Long simulated episodes under goals, and the prices at which the devices' accounts settle in
-them.
+"""Simulates long episodes under goals, to find the prices at which devices' accounts settle.
 
 A device keeps an account for each goal. The goal's price rises while the device misses or spends
 more than the goal allows, and falls otherwise. A price is in multiples of the cost of a miss.
@@ -28,8 +27,16 @@ from drlctl.runtime.profiling.profile import Profile
 
 NUM_REQUESTS = 3000
 """Requests per episode if there is one device. Prices need some hundred requests to settle."""
-NUM_EPISODES, NUM_EPISODES_SLOW = 24, 2
+NUM_EPISODES = 24
+NUM_EPISODES_SLOW = 2
+"""Number of episodes in the event-driven simulator."""
 FIRST_SEED = 850_000
+_WEIGHT_OF_GOAL = {
+    "in_time": "miss",
+    "traffic_bytes": "uplink_per_byte",
+    "energy_joules": "energy_per_joule",
+}
+"""The weight of the objective to which the price of each goal is added."""
 
 
 class GoalRun(NamedTuple):
@@ -52,67 +59,52 @@ def run_goals(
     """
     num_requests = max(scenario.workload.num_requests, scenario.scale_episodes(NUM_REQUESTS))
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=num_requests))
-    num_episodes = scenario.scale_episodes(
-        NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES
-    )
+    is_slow = bool(list_event_driven_features(scenario))
+    num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if is_slow else NUM_EPISODES)
     sim = choose_simulator(scenario)(
         scenario, profile, num_episodes, decisions=policy.decisions, pool_size=1
     )
-    raw = sim.reset(range(first_seed, first_seed + num_episodes))
-    totals = np.zeros(3)
 
+    raw = sim.reset(range(first_seed, first_seed + num_episodes))
+    num_ended = 0
+    num_answered = 0
+    total_s = 0.0
     # The last step would start the next episode, with new accounts.
     for _ in range(sim.num_requests - 1):
         step = sim.step(policy.choose(raw))
-        totals += (
-            len(step.ended.env),
-            step.ended.answered.sum(),
-            step.ended.latency_s @ step.ended.answered,
-        )
+        num_ended += len(step.ended.env)
+        num_answered += int(step.ended.answered.sum())
+        total_s += float(step.ended.latency_s @ step.ended.answered)
         raw = step.raw
 
-    num_ended, num_answered, total_s = totals.tolist()
     return GoalRun(
-        [tuple(view_goals(each)) for each in sim.list_accounts()],
-        total_s / max(num_answered, 1),
-        num_answered / num_ended,
+        devices=[tuple(view_goals(each)) for each in sim.list_accounts()],
+        latency_s=total_s / max(num_answered, 1),
+        in_time=num_answered / num_ended,
     )
 
 
 def fix_prices(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
 ) -> Scenario:
-    """The scenario with weights in place of its goals: the median prices of devices that decide by
-    the queue price.
+    """Return the scenario with weights in place of its goals.
 
-    Tuning and training minimise this Lagrangian. A policy sees weights and prices alike, so it
-    follows a device's own prices later.
+    The weights grow by the median prices of devices that decide by the queue price. Tuning and
+    training minimise this Lagrangian. A policy sees weights and prices alike, so it follows a
+    device's own prices later.
     """
     if not scenario.goals.has_prices:
         return scenario
-    run = run_goals(
-        scenario,
-        profile,
-        QueuePrice(remove_tuning(build_action_set_costs(scenario, profile, decisions=decisions))),
-    )
+
+    action_set = build_action_set_costs(scenario, profile, decisions=decisions)
+    run = run_goals(scenario, profile, QueuePrice(remove_tuning(action_set)))
+
     weights = scenario.objective
     miss_cost = price_miss(weights, scenario.workload.deadline_s)
     for views in zip(*run.devices, strict=True):  # one goal, on all devices
-        name = {
-            "in_time": "miss",
-            "traffic_bytes": "uplink_per_byte",
-            "energy_joules": "energy_per_joule",
-        }[views[0].name]
-        weights = replace(
-            weights,
-            **{
-                name: getattr(weights, name)
-                + miss_cost * float(np.median([view.price for view in views]))
-            },
-        )
+        name = _WEIGHT_OF_GOAL[views[0].name]
+        median_price = float(np.median([view.price for view in views]))
+        weights = replace(weights, **{name: getattr(weights, name) + miss_cost * median_price})
 
-    return replace(
-        scenario,
-        objective=weights,
-        goals=replace(scenario.goals, in_time=None, traffic_bytes=None, energy_joules=None),
-    )
+    no_goals = replace(scenario.goals, in_time=None, traffic_bytes=None, energy_joules=None)
+    return replace(scenario, objective=weights, goals=no_goals)

@@ -1,6 +1,4 @@
-"""Evaluation of policies during training: mean cost per request on held-out simulated episodes, the
-same for all policies.
-"""
+"""Evaluates policies during training, all on the same held-out simulated episodes."""
 
 from __future__ import annotations
 
@@ -81,53 +79,55 @@ class HeldOut:
 
         The reward for a training job's progress is subtracted, which can make a cost negative.
         """
-        return self._run(lambda raw: choose(self.encoder.encode(raw)), True)
+        return self._run(lambda raw: choose(self.encoder.encode(raw)), with_job=True)
 
     def evaluate_policy(
         self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None
     ) -> NDArray[np.float64]:
-        """Mean cost per request of each episode, [episodes], for a policy whose decisions are among
-        those of the simulator.
+        """Return the policy's mean cost per request in each episode, [episodes].
 
-        `with_job`: whether the reward for a training job's progress is subtracted.
-        Without `tau`, that job keeps its first tau. Raises InvalidDecision for other decisions.
+        Args:
+            policy: A policy whose decisions are among those of the simulator.
+            with_job: Whether the reward for a training job's progress is subtracted.
+            tau: How that job's tau is set. Without it, the job keeps its first tau.
+
+        Raises:
+            InvalidDecision: The policy has a decision that the simulator does not.
         """
         actions = np.array([self.cost_model.find(decision) for decision in policy.decisions])
         policy.reset(0)
-        spec, rule = tau or (None, None)
+        spec, rule = (None, None) if tau is None else tau
         if rule is None:
-            return self._run(lambda raw: actions[policy.choose(raw)], with_job, spec)
+            return self._run(lambda raw: actions[policy.choose(raw)], with_job=with_job, tau=spec)
 
         rule.reset(0)
         job = self.cost_model.job
         assert job is not None, "a rule for tau needs a training job"
-        return self._run(
-            lambda raw: np.stack(
-                [actions[policy.choose(raw)], job.find_rows(rule.choose_taus(raw))], axis=1
-            ),
-            with_job,
-            spec,
-        )
+
+        def act_with_tau(raw: RawState) -> NDArray[Any]:
+            chosen = actions[policy.choose(raw)]
+            tau_rows = job.find_rows(rule.choose_taus(raw))
+            return np.stack([chosen, tau_rows], axis=1)
+
+        return self._run(act_with_tau, with_job=with_job, tau=spec)
 
     def _run(
-        self, act: Callable[[RawState], NDArray[Any]], with_job: bool, tau: TauSpec | None = None
+        self, act: Callable[[RawState], NDArray[Any]], *, with_job: bool, tau: TauSpec | None = None
     ) -> NDArray[np.float64]:
+        """Play all episodes with the actions of `act`, and return their mean costs per request."""
         raw = self._sim.reset(self._seeds, tau)
         total: NDArray[np.float64] = np.zeros(len(self._seeds))
         for _ in range(self._sim.num_requests):
-            actions = act(raw)
+            actions = act(raw)  # [N], or [N, 2] with the index of tau
             chosen, *tau_rows = np.atleast_2d(actions.T)
             step = self._sim.step(self._rules.enforce(raw, chosen), *tau_rows)
-            total -= (
-                step.reward if with_job else step.reward - step.job_reward
-            ) / self._sim.num_requests
+            reward = step.reward if with_job else step.reward - step.job_reward
+            total -= reward / self._sim.num_requests
             raw = step.raw
         return total
 
     def make_varied(self) -> HeldOut:
-        """The same number of new episodes, all with links and loads that differ from the
-        scenario's.
-        """
+        """As many new episodes, all with other links and loads than the scenario's."""
         first_seed = int(self._seeds[-1]) + 1
         decisions = self.cost_model.decisions
         return HeldOut(
@@ -157,22 +157,26 @@ class HeldOut:
 
 
 def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
-    """Whether `costs` are less than `others` of the same episodes, by more than two standard errors
-    of the mean difference.
+    """Whether `costs` are significantly less than the costs `others` of the same episodes.
+
+    The mean difference must exceed two standard errors.
     """
     savings = others - costs
-    return len(savings) > 1 and bool(
-        savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings))
-    )
+    if len(savings) <= 1:
+        return False
+    return bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
 
 
 def evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
     """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
     job = held_out.cost_model.job
-    rule = QueuePrice(held_out.cost_model)
+    if job is None:
+        return {}
+
+    heuristic = QueuePrice(held_out.cost_model)
     return {
-        tau: float(held_out.replace_first_tau(tau).evaluate_policy(rule).mean())
-        for tau in (job.taus if job is not None else ())
+        tau: float(held_out.replace_first_tau(tau).evaluate_policy(heuristic).mean())
+        for tau in job.taus
     }
 
 

@@ -24,8 +24,11 @@ from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
-NUM_ROUNDS, NUM_FACTORS = 4, 32
-"""In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this
+NUM_ROUNDS = 4
+NUM_FACTORS = 32
+"""Number of sets of factors in each round.
+
+In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this
 size.
 """
 FIRST_SPREAD = 1.0
@@ -37,11 +40,13 @@ def tune_prices(
     scenario: Scenario,
     profile: Profile,
     decisions: Sequence[Decision],
+    *,
     num_steps: int,
     progress: Progress,
 ) -> Weights | None:
-    """The network with other prices, which the caller should compare with the given one on new
-    episodes.
+    """Return the network with prices that are fitted to the scenario.
+
+    The caller should compare it with the given one on new episodes.
 
     The search simulates about `num_steps` requests, but in a fleet at least one episode for each
     set of factors. The result is None if that number is too small even for the episodes of one
@@ -57,28 +62,34 @@ def tune_prices(
         return None
 
     progress("fitting the pretrained policy's prices", 0.0)
-    effort = Effort(
-        NUM_ROUNDS, NUM_FACTORS, num_episodes=math.ceil(steps_per_set / scenario.num_requests)
+    num_episodes = math.ceil(steps_per_set / scenario.num_requests)
+    effort = Effort(NUM_ROUNDS, NUM_FACTORS, num_episodes)
+    simulate = partial(
+        _simulate_mean_costs,
+        network=ScoringNetwork(*weights),
+        scenario=scenario,
+        profile=profile,
+        decisions=decisions,
     )
-    simulate = partial(_simulate_mean_costs, ScoringNetwork(*weights), scenario, profile, decisions)
-    factors, _ = search_factors(
-        simulate, [1.0] * weights.shape.candidate_size, FIRST_SPREAD, effort
-    )
+    unchanged = [1.0] * weights.shape.candidate_size
+    factors, _ = search_factors(simulate, unchanged, FIRST_SPREAD, effort)
 
     log_prices = weights.arrays["output_bias"] + np.log(factors).astype(np.float32)
     return Weights(weights.shape, {**weights.arrays, "output_bias": log_prices})
 
 
 def _simulate_mean_costs(
+    factors: FloatArray,
+    seeds: range,
+    *,
     network: ScoringNetwork,
     scenario: Scenario,
     profile: Profile,
     decisions: Sequence[Decision],
-    factors: FloatArray,
-    seeds: range,
 ) -> FloatArray:
-    """The mean cost per request [C] with each row of `factors` [C, F], without the term of a
-    training job.
+    """The mean cost per request [C] with each row of `factors` [C, F].
+
+    The reward of a training job is left out.
     """
     sim = choose_simulator(scenario)(
         scenario,
@@ -95,7 +106,8 @@ def _simulate_mean_costs(
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
         features = encoder.encode(raw)
-        envs, _ = allowed = features.mask.nonzero()
+        allowed = features.mask.nonzero()
+        envs = allowed[0]
         terms = network.price_features(features.state, features.candidates, features.mask)
         totals = np.full(features.mask.shape, np.inf)
         totals[allowed] = (terms * factors_by_env[envs]).sum(axis=1)

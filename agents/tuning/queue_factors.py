@@ -1,18 +1,17 @@
-"""Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in
-simulated episodes.
+"""Finds the factors of the queue price that cost least in simulated episodes.
 
-That rule adds to a request's cost the delay that it causes in the queues of device, uplink and
-edge. Each of the three has a factor. The cross-entropy method (cross_entropy.py) searches for them.
-At the end the result is compared on other episodes with the usual factors, with factors 1 and 0,
-and with high prices of the edge. So the tuned rule is not worse than any of them, up to the error
-of the simulation. Few rounds can stop far from the best factors, so single factors are then changed
-in large steps, as long as that saves cost.
+That heuristic (agents/heuristics/queue_price.py) adds to a request's cost the delay that it causes
+in the queues of device, uplink and edge. Each of the three has a factor. The cross-entropy method
+(cross_entropy.py) searches for them. At the end the result is compared on other episodes with the
+usual factors, with factors 1 and 0, and with high prices of the edge. So the tuned heuristic is not
+worse than any of them, up to the error of the simulation. Few rounds can stop far from the best
+factors, so single factors are then changed in large steps, as long as that saves cost.
 
 With several devices, the search includes the factors for fleets, and its result is compared with
 the usual factors.
 
-A second search then tunes the extended rule: the three factors again, and the seven LoadFactors. It
-is kept if it costs less.
+A second search then tunes the extended heuristic: the three factors again, and the seven
+LoadFactors. It is kept if it costs less.
 """
 
 from __future__ import annotations
@@ -50,8 +49,10 @@ _STEPS = np.array(
 )
 """Multipliers of the factors in a step. The first changes nothing."""
 
-_FAST, _SLOW = Effort(3, 24, 16, 72, 5), Effort(2, 8, 2, 6, 0)
-"""The search's effort in the compiled and in the event-driven simulator."""
+_FAST = Effort(num_rounds=3, num_factors=24, num_episodes=16, num_final=72, max_steps=5)
+"""The search's effort in the compiled simulator."""
+_SLOW = Effort(num_rounds=2, num_factors=8, num_episodes=2, num_final=6, max_steps=0)
+"""The search's effort in the event-driven simulator."""
 _FLEET_ROUNDS = 5
 """Rounds of the search for a fleet, which has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
@@ -60,12 +61,10 @@ _FIRST_MARGIN = 0.3
 
 Its default is 0, from which a search in logarithms cannot start.
 """
-_EXTENDED = Effort(6, 32, 8, 72, 0)
-_LOAD_START, _LOAD_SPREAD = (
-    (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0),
-    (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5),
-)
-"""The first distribution of LoadFactors.
+_EXTENDED = Effort(num_rounds=6, num_factors=32, num_episodes=8, num_final=72, max_steps=0)
+_LOAD_START = (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0)
+_LOAD_SPREAD = (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5)
+"""With _LOAD_START, the first distribution of LoadFactors.
 
 Their best values differ by orders of magnitude between scenarios.
 """
@@ -76,14 +75,12 @@ _LEAST_FACTOR = 0.05
 def add_queue_factors(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None
 ) -> Scenario:
-    """The scenario with tuned factors for `decisions` (default: the action set); unchanged if it
-    already has factors.
+    """Return the scenario with tuned factors for `decisions`, by default the action set.
+
+    A scenario that already has factors is returned unchanged.
     """
-    if (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors) != (
-        None,
-        None,
-        None,
-    ):
+    given = (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors)
+    if any(factors is not None for factors in given):
         return scenario
 
     decisions = decisions or build_action_set_costs(scenario, profile).decisions
@@ -103,7 +100,7 @@ def add_queue_factors(
 def tune_plain_heuristic(
     scenario: Scenario, profile: Profile, decisions: Sequence[Decision]
 ) -> Scenario:
-    """The scenario with the best factors found for the rule that prunes."""
+    """The scenario with the best factors found for the plain heuristic, which prunes."""
     if scenario.topology.num_devices == 1:
         return replace(scenario, queue_factors=tune_factors(scenario, profile, decisions))
     queue_factors, fleet_factors = tune_fleet_factors(scenario, profile, decisions)
@@ -111,15 +108,11 @@ def tune_plain_heuristic(
 
 
 def extend_heuristic(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
-    """A result of `tune_plain_heuristic` with the constants of the extended rule, or unchanged if
-    that costs no less.
+    """Add the constants of the extended heuristic to a result of `tune_plain_heuristic`.
+
+    The scenario is returned unchanged if the extended heuristic costs no less.
     """
     assert tuned.queue_factors is not None
-    effort = replace(
-        _EXTENDED,
-        num_episodes=tuned.scale_episodes(_EXTENDED.num_episodes),
-        num_final=tuned.scale_episodes(_EXTENDED.num_final),
-    )
 
     def simulate(rows: FloatArray, seeds: range) -> FloatArray:
         return simulate_mean_costs(
@@ -127,11 +120,15 @@ def extend_heuristic(tuned: Scenario, profile: Profile, decisions: Sequence[Deci
         )
 
     start = (*np.maximum(tuned.queue_factors, _LEAST_FACTOR), *_LOAD_START)
-    centre, seeds = search_factors(simulate, start, (_SPREAD,) * 3 + _LOAD_SPREAD, effort)
-    if simulate(centre[None], seeds) >= simulate_mean_costs(
-        tuned, profile, decisions, np.array([tuned.queue_factors]), seeds
-    ):
+    spread = (_SPREAD,) * 3 + _LOAD_SPREAD
+    centre, seeds = search_factors(simulate, start, spread, _scale_effort(_EXTENDED, tuned))
+
+    extended_cost = simulate(centre[None], seeds)
+    plain_factors = np.array([tuned.queue_factors])
+    plain_cost = simulate_mean_costs(tuned, profile, decisions, plain_factors, seeds)
+    if extended_cost >= plain_cost:
         return tuned
+
     rounded = tuple(_round_factors(centre))
     return replace(tuned, queue_factors=rounded[:3], load_factors=rounded[3:])
 
@@ -146,8 +143,11 @@ def tune_factors(
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
     centre, seeds = search_factors(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
+
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[simulate(rivals, seeds).argmin()]
+
+    # Change one factor at a time, as long as that saves cost.
     for _ in range(effort.max_steps):
         costs = simulate(found * _STEPS, seeds)
         if costs.min() >= costs[0] - _LEAST_SAVING * abs(costs[0]):
@@ -166,20 +166,29 @@ def tune_fleet_factors(
         effort = _SLOW
     else:
         effort = replace(_FAST, num_rounds=_FLEET_ROUNDS)
-
-    num_episodes, num_final = (
-        scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final)
-    )
-    effort = replace(effort, num_episodes=num_episodes, num_final=num_final)
+    effort = _scale_effort(effort, scenario)
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
 
     # A row has the three queue factors, then the five of FleetFactors. The last two of those are
     # safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
-    centre, seeds = search_factors(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
-    rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
-    device, uplink, edge, *of_fleet = _round_factors(rivals[simulate(rivals, seeds).argmin()])
+    start = (*usual[:-1], _FIRST_MARGIN)
+    centre, seeds = search_factors(simulate, start, _FLEET_SPREAD, effort)
+
+    without_margins = (*centre[:-2], 0.0, 0.0)
+    rivals = np.array([usual, centre, without_margins])
+    best = rivals[simulate(rivals, seeds).argmin()]
+    device, uplink, edge, *of_fleet = _round_factors(best)
     return (device, uplink, edge), FleetFactors(*of_fleet)
+
+
+def _scale_effort(effort: Effort, scenario: Scenario) -> Effort:
+    """The effort with fewer episodes for a fleet, whose episodes take longer."""
+    return replace(
+        effort,
+        num_episodes=scenario.scale_episodes(effort.num_episodes),
+        num_final=scenario.scale_episodes(effort.num_final),
+    )
 
 
 def _round_factors(factors: FloatArray) -> list[float]:
@@ -192,13 +201,18 @@ def simulate_mean_costs(
     decisions: Sequence[Decision],
     factors: FloatArray,
     seeds: Sequence[int],
+    *,
     load_factors: FloatArray | None = None,
 ) -> FloatArray:
-    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].
+    """Simulate the queue price with C sets of factors, and return their mean costs per request.
 
-    Rows as for `compute_queue_cost`.
-
-    `load_factors` [C, 7]: those of the extended rule.
+    Args:
+        scenario: The scenario to simulate.
+        profile: A profile that fits it.
+        decisions: The candidates of the queue price.
+        factors: A row for each set, with the factors of `Predictor.compute_queue_cost`.
+        seeds: The episodes, which are the same for all sets.
+        load_factors: [C, 7] the further factors of the extended heuristic.
     """
     sim = choose_simulator(scenario)(
         scenario,
@@ -208,20 +222,20 @@ def simulate_mean_costs(
         expected_error=True,
         pool_size=1,
     )
-    rule = QueuePrice(sim.cost_model, dtype=np.float32)
+    heuristic = QueuePrice(sim.cost_model, dtype=np.float32)
 
-    # Environment c * len(seeds) + s has row c of the factors, and seed s. `each` has a column for
-    # each environment.
-    each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
-    of_load = (
-        None
-        if load_factors is None
-        else np.repeat(load_factors, len(seeds), axis=0).T.astype(np.float32)
-    )
+    def to_columns(rows: FloatArray) -> FloatArray:
+        """A column for each environment. Environment c * len(seeds) + s has row c and seed s."""
+        return np.repeat(rows, len(seeds), axis=0).T.astype(np.float32)
+
+    factors_by_env = to_columns(factors)
+    load_factors_by_env = None if load_factors is None else to_columns(load_factors)
+
     raw = sim.reset(np.tile(seeds, len(factors)))
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
-        step = sim.step(rule.compute_values(raw, each, of_load).argmin(axis=0))
+        values = heuristic.compute_values(raw, factors_by_env, load_factors_by_env)
+        step = sim.step(values.argmin(axis=0))
         cost = cost + step.job_reward - step.reward
         raw = step.raw
     return cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests

@@ -1,7 +1,7 @@
-"""Rules whose constants are chosen for a scenario in the simulator, on other episodes than those of
-evaluations.
+"""Heuristics whose constants are tuned for a scenario in the simulator.
 
-The heuristics (agents/heuristics/) need only cost models.
+Tuning uses other episodes than evaluations do. The heuristics in agents/heuristics/ need only cost
+models.
 """
 
 from __future__ import annotations
@@ -30,15 +30,9 @@ NUM_EPISODES = 64
 
 def find_best_fixed(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The candidate that costs least if it is taken for every request."""
-    costs = simulate_fixed_costs(
-        HeldOut(
-            scenario,
-            profile,
-            action_set.decisions,
-            scenario.scale_episodes(NUM_EPISODES),
-            first_seed=FIRST_SEED,
-        )
-    )
+    num_episodes = scenario.scale_episodes(NUM_EPISODES)
+    held_out = HeldOut(scenario, profile, action_set.decisions, num_episodes, first_seed=FIRST_SEED)
+    costs = simulate_fixed_costs(held_out)
     return Static("best-fixed", action_set.decisions[int(costs.mean(axis=1).argmin())])
 
 
@@ -59,10 +53,8 @@ def simulate_fixed_costs(held_out: HeldOut) -> FloatArray:
 def tune_queue_price(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The queue price with the scenario's factors, which are tuned if it has none."""
     tuned = add_queue_factors(scenario, profile, action_set.decisions)
-    return QueuePrice(
-        build_cost_model(profile, tuned, action_set.decisions, action_set.split),
-        "queue-price-tuned",
-    )
+    cost_model = build_cost_model(profile, tuned, action_set.decisions, action_set.split)
+    return QueuePrice(cost_model, "queue-price-tuned")
 
 
 TUNED: dict[str, TunedFactory] = {

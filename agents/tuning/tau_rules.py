@@ -1,9 +1,8 @@
-"""Find the constants of the rules for tau that cost least in simulated episodes, in which the queue
-price decides the requests.
+"""Finds the constants of the rules for tau that cost least in simulated episodes.
 
-A rule sets tau, the local steps per round of a training job. A `TauControl` is a rule with its
-constants. Each constant has a row of values to try. A coordinate search moves one constant at a
-time along its row, as long as that saves cost.
+A rule sets tau, the local steps per round of a training job, while the queue price decides the
+requests. A `TauControl` is a rule with its constants. Each constant has a row of values to try. A
+coordinate search moves one constant at a time along its row, as long as that saves cost.
 """
 
 from __future__ import annotations
@@ -25,17 +24,19 @@ from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.profiling.profile import Profile
 
-NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
-"""Number of tuning episodes in the compiled and in the event-driven simulator."""
+NUM_EPISODES = 128
+"""Number of tuning episodes in the compiled simulator."""
+NUM_EPISODES_SLOW = 6
+"""Number of tuning episodes in the event-driven simulator."""
 STEPS = (1, -1, 2, -2)
 """Moves along a row. A move by two places can skip a value that costs about the same."""
 USUAL_ROUND_STEPS = 50
 """The time of a usual round, in local steps."""
 PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
-"""Values to try for phi, with which the adaptive rule (Wang et al., JSAC 2019) weighs the number of
-steps against client drift.
+"""Values to try for phi, which weighs the number of steps against client drift.
 
-The bound of that paper grows exponentially with tau, so a tau of 50 can need a phi near 1e-20.
+Phi belongs to the adaptive rule (Wang et al., JSAC 2019). The bound of that paper grows
+exponentially with tau, so a tau of 50 can need a phi near 1e-20.
 """
 
 
@@ -44,7 +45,7 @@ def coordinate_search(
 ) -> list[Any]:
     """One value of each row, such that no move in STEPS lowers `cost_of(*values)`.
 
-    `start`: the first index in each row.
+    The search begins at the indices `start`, one for each row.
     """
 
     def get_values(point: tuple[int, ...]) -> list[Any]:
@@ -75,22 +76,20 @@ class TauTuner:
         most_episodes: int = NUM_EPISODES,
         varied_share: float = 0.0,
     ) -> None:
-        """`varied_share`: the share of the episodes with other links and loads than the scenario's."""
-        num_episodes = min(
-            most_episodes,
-            NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES,
-        )
+        """`varied_share` of the episodes have other links and loads than the scenario's."""
+        is_slow = bool(list_event_driven_features(scenario))
+        num_episodes = min(most_episodes, NUM_EPISODES_SLOW if is_slow else NUM_EPISODES)
         self._held_out = HeldOut(
             scenario, profile, None, num_episodes, first_seed=FIRST_SEED, varied_share=varied_share
         )
+
         job = self._held_out.cost_model.job
         assert job is not None, "rules for tau need a training job"
         self._job = job
         self._fit = scenario.fit
         self._workload = scenario.workload
-        self._episode_s = scenario.workload.num_requests / compute_mean_rate_per_s(
-            scenario.workload
-        )
+        requests_per_s = compute_mean_rate_per_s(scenario.workload)
+        self._episode_s = scenario.workload.num_requests / requests_per_s
         self._median_bytes_per_s = compute_median_rate(
             scenario.topology.uplink, profile.uplink, "uplink"
         )
@@ -109,12 +108,10 @@ class TauTuner:
             return TauControl(replace(make_adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
 
         budgets_s = [self._episode_s * 2.0**power for power in range(-2, 7)]
-        return self._search(make_control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
+        return self._search(make_control, [PHIS, budgets_s], start=[PHIS.index(1e-8), 4])
 
     def tune_decreasing(self) -> TauControl:
-        """The rule that lowers tau as the loss falls (AdaComm), with the best first tau and the
-        best interval between changes.
-        """
+        """AdaComm, which lowers tau as the loss falls, with the best first tau and interval."""
         job = self._job
 
         def make_control(first_tau: int, interval_s: float) -> TauControl:
@@ -124,13 +121,11 @@ class TauTuner:
             )
 
         intervals_s = [self._episode_s * 2.0**power for power in range(-4, 2)]
-        return self._search(
-            make_control, [job.taus, intervals_s], [min(self._best_index + 1, len(job.taus) - 1), 3]
-        )
+        above_best_fixed = min(self._best_index + 1, len(job.taus) - 1)
+        return self._search(make_control, [job.taus, intervals_s], start=[above_best_fixed, 3])
 
     def tune_threshold(self) -> TauControl:
-        """The rule with one tau for each of four cases: the uplink is slow or fast, and the device
-        is busy or quiet.
+        """The rule with a tau for each case of a slow or fast uplink and a busy or quiet device.
 
         The search has six rows: the four taus, then the thresholds for "slow" and "busy". It starts
         with the best fixed tau, which is also that of the first round, and with the middle
@@ -147,11 +142,8 @@ class TauTuner:
             load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share
             for share in (0, 0.15, 0.3, 0.5, 0.75)
         ]
-        return self._search(
-            make_control,
-            [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s],
-            [*[self._best_index] * 4, 3, 2],
-        )
+        rows = [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s]
+        return self._search(make_control, rows, start=[*[self._best_index] * 4, 3, 2])
 
     def tune_round_time(self) -> TauControl:
         """The rule that follows the time of a round, with the best power and factor.
@@ -168,12 +160,11 @@ class TauTuner:
             return TauControl(make_decided_tau(self._fit, job.tau), rule)
 
         usual_taus = [2 ** (half / 2) for half in range(16)]
-        return self._search(make_control, [usual_taus, (0.25, 0.5, 0.75, 1.0, 1.25)], [8, 2])
+        powers = (0.25, 0.5, 0.75, 1.0, 1.25)
+        return self._search(make_control, [usual_taus, powers], start=[8, 2])
 
     def tune_best_reactive(self) -> TauControl:
-        """The better of the two rules that need only the present observation, so that a network can
-        imitate it.
-        """
+        """The better of the two rules without memory, which a network can therefore imitate."""
         return min(self.tune_threshold(), self.tune_round_time(), key=self._simulate_cost)
 
     @cached_property
@@ -187,20 +178,20 @@ class TauTuner:
 
     def _search(
         self,
-        control: Callable[..., TauControl],
+        make_control: Callable[..., TauControl],
         rows: Sequence[Sequence[Any]],
         start: Sequence[int],
     ) -> TauControl:
-        return control(
-            *coordinate_search(lambda *values: self._simulate_cost(control(*values)), rows, start)
-        )
+        """The cheapest control found. `make_control` takes one value from each row."""
+
+        def cost_of(*values: Any) -> float:
+            return self._simulate_cost(make_control(*values))
+
+        return make_control(*coordinate_search(cost_of, rows, start))
 
     def _simulate_cost(self, control: TauControl) -> float:
-        return float(
-            self._held_out.evaluate_policy(
-                QueuePrice(self._held_out.cost_model), tau=control
-            ).mean()
-        )
+        heuristic = QueuePrice(self._held_out.cost_model)
+        return float(self._held_out.evaluate_policy(heuristic, tau=control).mean())
 
 
 TUNED_TAUS: dict[str, Callable[[TauTuner], TauControl]] = {

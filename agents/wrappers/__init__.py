@@ -1,3 +1,1 @@
-"""Wrappers of the vector environment, for training: requests only, tau only, and the adapter for
-stable-baselines3.
-"""
+"""Wrappers of the vector environment: for requests only, tau only, and stable-baselines3."""

@@ -23,8 +23,8 @@ from drlctl.envs.features.encoder import Features
 from drlctl.runtime.errors import InvalidInput
 
 NOT_HYPERPARAMETERS = frozenset({
-    "action_space", "ep_info_buffer", "ep_success_buffer", "exploration_rate", "num_timesteps", "observation_space", "seed", "start_time",
-    "tensorboard_log", "verbose",
+    "action_space", "ep_info_buffer", "ep_success_buffer", "exploration_rate", "num_timesteps",
+    "observation_space", "seed", "start_time", "tensorboard_log", "verbose",
 })  # fmt: skip
 """The public entries of an agent's file in which the training seeds of one policy may differ."""
 USE_A_FUNCTION = (
@@ -71,7 +71,7 @@ class AgentPolicy(FunctionPolicy):
     def __init__(
         self, network: Any, data: Mapping[str, Any], decisions: CostModel, _action_set: CostModel
     ) -> None:
-        """`data`: the entries of the agent's file.
+        """Make a policy from the agent's network and the entries `data` of its file.
 
         Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if
         it was trained on other observations.
@@ -110,12 +110,13 @@ class AgentPolicy(FunctionPolicy):
             seen = spaces.flatten(self._view.space, seen)
 
         options = {}
-        # As in MaskablePPO of sb3-contrib.
+        # MaskablePPO of sb3-contrib takes the action masks.
         if "action_masks" in self._network.predict.__code__.co_varnames:
-            masks: Any = (
-                [features.mask] if features.tau_mask is None else [features.mask, features.tau_mask]
-            )
+            masks: list[Any] = [features.mask]
+            if features.tau_mask is not None:
+                masks.append(features.tau_mask)
             options["action_masks"] = np.hstack(masks)
+
         action, self._memory = self._network.predict(
             seen, self._memory, deterministic=True, **options
         )
@@ -123,14 +124,16 @@ class AgentPolicy(FunctionPolicy):
 
 
 def _is_part_or_flat(trained: spaces.Space[Any], whole: spaces.Space[Any]) -> bool:
+    """Whether `trained` is the space `whole`, some of its keys, or its flattened form."""
     if isinstance(trained, spaces.Dict) and isinstance(whole, spaces.Dict):
         return all(whole.spaces.get(name) == part for name, part in trained.items())
     return trained in (whole, spaces.flatten_space(whole))
 
 
 def _seems_normalised(data: Mapping[str, Any], space: spaces.Space[Any]) -> bool:
-    """Whether the last observations of the training may have been changed by a wrapper that keeps
-    the observation space.
+    """Whether a wrapper that keeps the observation space may have changed the observations.
+
+    It judges by the last observations of the training, which are in the agent's file.
     """
     last = data.get("_last_obs")
     if last is None:  # the agent is untrained
@@ -139,11 +142,8 @@ def _seems_normalised(data: Mapping[str, Any], space: spaces.Space[Any]) -> bool
     # On-policy algorithms keep original observations only behind VecNormalize. It may scale just
     # the rewards, which the bounds of the default features can tell, but not those of every view.
     is_on_policy = "gae_lambda" in data
-    if (
-        is_on_policy
-        and data["_last_original_obs"] is not None
-        and not isinstance(space, spaces.Dict)
-    ):
+    is_behind_vec_normalize = is_on_policy and data["_last_original_obs"] is not None
+    if is_behind_vec_normalize and not isinstance(space, spaces.Dict):
         return True
 
     bounds: Any = spaces.flatten_space(space)

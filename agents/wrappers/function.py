@@ -33,7 +33,18 @@ class FunctionPolicy:
         transforms: Sequence[Transform],
         decisions: CostModel,
     ) -> None:
-        """Raises InvalidDecision if an action is not among the allowed `decisions`."""
+        """Make the policy.
+
+        Args:
+            act: Maps an observation to an action.
+            meaning: The `meaning` of the action space of the training: the decisions of its
+                actions, its training job and its view.
+            transforms: Copies of the observation wrappers, the innermost first.
+            decisions: The decisions that are allowed here.
+
+        Raises:
+            InvalidDecision: An action is not among `decisions`.
+        """
         trained, self._job, view = meaning
         if forbidden := [decision for decision in trained if decision not in decisions]:
             raise InvalidDecision(
@@ -71,12 +82,11 @@ class FunctionPolicy:
         features = self._encoder.encode(raw)
         seen = take_row(self._view(raw, features), 0)
         for transform in self._transforms:
-            seen = transform(seen, self._is_first)
+            seen = transform(seen, is_first=self._is_first)
         self._is_first = False
 
-        index, *tau_row = (
-            check_action(self._action_space, self._choose(seen, features)).ravel().tolist()
-        )
+        action = check_action(self._action_space, self._choose(seen, features))
+        index, *tau_row = action.ravel().tolist()
         decision: Decision = self._candidates.decisions[index]
         if tau_row and observation.job is not None and observation.job.tau_due:
             return replace(decision, tau=self._job.taus[tau_row[0]])
@@ -89,15 +99,31 @@ class FunctionPolicy:
 def as_policy(
     act: Callable[[Any], Any], env: Any
 ) -> Callable[[CostModel, CostModel], FunctionPolicy]:
-    """Make a custom policy from a function and the environment of its training, for `evaluate`,
-    `simulate` and `--policy`.
+    """Make a custom policy from a function and the environment of its training.
 
-    `act`: maps one observation of `env`, without a batch axis, to one action. Its method
-    `reset(seed)`, if any, begins each episode.
-    `env`: an environment of drlctl, single or vectorised. The policy keeps its actions and its
-    `view` in every scenario. It also keeps `VecNormalize`, `VecFrameStack` and the observation
-    wrappers of single environments, with their present statistics.
-    Raises InvalidInput for any other wrapper that may change observations or actions.
+    Args:
+        act: Maps one observation of `env`, without a batch axis, to one action. Its method
+            `reset(seed)`, if any, begins each episode.
+        env: An environment of drlctl, single or vectorised. The policy keeps its actions and its
+            `view` in every scenario. It also keeps `VecNormalize`, `VecFrameStack` and the
+            observation wrappers of single environments, with their present statistics.
+
+    Returns:
+        A factory of the policy, for `evaluate`, `simulate` and `--policy`.
+
+    Raises:
+        InvalidInput: `env` has any other wrapper that may change observations or actions, or its
+            actions do not decide requests.
+
+    Example:
+        >>> import drlctl
+        >>> import gymnasium
+        >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=5"])
+        >>> env = gymnasium.make("drlctl/OffloadSim-v1", scenario=scenario)
+        >>> first_allowed = drlctl.as_policy(lambda observation: observation["mask"].argmax(), env)
+        >>> len(drlctl.simulate(scenario, first_allowed))
+        5
+        >>> env.close()
     """
     inner, transforms = copy_wrappers(env)
     space = (
@@ -119,6 +145,5 @@ def make_default_policy(
 
     `_action_set` may be that of a bundle.
     """
-    return FunctionPolicy(
-        act, (build_action_set(decisions).decisions, decisions.job, None), (), decisions
-    )
+    meaning = (build_action_set(decisions).decisions, decisions.job, None)
+    return FunctionPolicy(act, meaning, (), decisions)

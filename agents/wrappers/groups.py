@@ -1,5 +1,6 @@
-"""Groups of adjacent environments that play the same episode, so that their rewards differ only by
-their decisions.
+"""Groups of adjacent environments that play the same episode.
+
+Within a group, rewards differ only because of the decisions.
 
 Source: Glasserman, Yao, "Some guidelines and guarantees for common random numbers", Management
 Science 1992.

@@ -1,14 +1,14 @@
-"""Copies of the observation wrappers around an environment, so that an agent sees the same in an
-evaluation as in its training.
+"""Copies the observation wrappers around an environment.
 
-Wrappers of Stable-Baselines3 are known by name, because functions need neither it nor torch.
+With the copies, an agent sees the same observations in an evaluation as in its training. Wrappers
+of Stable-Baselines3 are recognised by name, because functions need neither it nor torch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from copy import deepcopy
-from typing import Any
+from typing import Any, Protocol
 
 import gymnasium
 import numpy as np
@@ -16,21 +16,23 @@ from gymnasium.wrappers import FrameStackObservation, NormalizeObservation
 
 from drlctl.runtime.errors import InvalidInput
 
-Transform = Callable[[Any, bool], Any]
-"""Maps one observation, and whether it is the first of its episode, to the observation behind a
-wrapper.
-"""
-
 TRANSPARENT = frozenset({
-    "ActionMasker", "Autoreset", "ClipReward", "DummyVecEnv", "Monitor", "NormalizeReward", "OrderEnforcing", "PassiveEnvChecker",
-    "RecordEpisodeStatistics", "SyncVectorEnv", "TimeLimit", "TransformReward", "VecCheckNan", "VecMonitor",
+    "ActionMasker", "Autoreset", "ClipReward", "DummyVecEnv", "Monitor", "NormalizeReward",
+    "OrderEnforcing", "PassiveEnvChecker", "RecordEpisodeStatistics", "SyncVectorEnv", "TimeLimit",
+    "TransformReward", "VecCheckNan", "VecMonitor",
 })  # fmt: skip
 """The wrappers that change neither observations nor actions."""
 
 
+class Transform(Protocol):
+    """The copy of one wrapper."""
+
+    def __call__(self, observation: Any, *, is_first: bool) -> Any:
+        """Change an observation as the wrapper does. `is_first` marks the start of an episode."""
+
+
 def copy_wrappers(env: Any) -> tuple[Any, list[Transform]]:
-    """The environment of drlctl inside `env`, and the transforms of its wrappers, the innermost
-    first.
+    """Return the drlctl environment inside `env`, and its wrappers' transforms, innermost first.
 
     Raises InvalidInput for a wrapper that cannot be copied, or that may change actions.
     """
@@ -50,9 +52,16 @@ def copy_wrappers(env: Any) -> tuple[Any, list[Transform]]:
                 " VecFrameStack. Give the environment without it, and do its work in your function"
             )
 
-        parts = vars(env)
-        env = parts["envs"][0] if "envs" in parts else parts.get("venv", parts.get("env"))
+        env = _unwrap(env)
     return env, transforms
+
+
+def _unwrap(wrapper: Any) -> Any:
+    """The environment directly inside a wrapper, or the first of a vector of environments."""
+    parts = vars(wrapper)
+    if "envs" in parts:
+        return parts["envs"][0]
+    return parts.get("venv", parts.get("env"))
 
 
 class _Source(gymnasium.Env[Any, Any]):
@@ -83,14 +92,14 @@ class _Wrapped:
 
         try:
             for is_first in (True, False):
-                self(self._source.observation_space.sample(), is_first)
+                self(self._source.observation_space.sample(), is_first=is_first)
         except Exception as exc:
             raise InvalidInput(
                 f"{type(wrapper).__name__} needs more than the observations ({type(exc).__name__}:"
                 f" {exc}); replace it by a `view`"
             ) from exc
 
-    def __call__(self, observation: Any, is_first: bool) -> Any:
+    def __call__(self, observation: Any, *, is_first: bool) -> Any:
         self._source.observation = observation
         return self._wrapper.reset()[0] if is_first else self._wrapper.step(None)[0]
 
@@ -98,7 +107,11 @@ class _Wrapped:
 def _freeze_normalisation(wrapper: Any) -> Transform:
     """`VecNormalize` with its present statistics."""
     frozen = deepcopy(wrapper)  # its copies have no environment
-    return lambda observation, _is_first: frozen.normalize_obs(observation)
+
+    def normalise(observation: Any, *, is_first: bool) -> Any:
+        return frozen.normalize_obs(observation)
+
+    return normalise
 
 
 class _Stacked:
@@ -111,14 +124,14 @@ class _Stacked:
         self._stack = deepcopy(wrapper.stacked_obs)
         self._num_envs = wrapper.num_envs
 
-    def __call__(self, observation: Any, is_first: bool) -> Any:
+    def __call__(self, observation: Any, *, is_first: bool) -> Any:
         rows = map_arrays(lambda array: np.stack([array] * self._num_envs), observation)
         if is_first:
             stacked = self._stack.reset(rows)
         else:
-            stacked, _ = self._stack.update(
-                rows, np.zeros(self._num_envs, bool), [{} for _ in range(self._num_envs)]
-            )
+            dones = np.zeros(self._num_envs, bool)
+            infos: list[dict[str, Any]] = [{} for _ in range(self._num_envs)]
+            stacked, _ = self._stack.update(rows, dones, infos)
         return take_row(stacked, 0)
 
 

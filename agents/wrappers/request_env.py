@@ -69,9 +69,8 @@ class RequestEnv(OffloadWrapper):
         """
         if seed is not None:
             self.np_random = np.random.default_rng([seed, _SALT])
-        features, infos = super().reset(
-            seed=draw_group_seeds(self.np_random, self.num_envs, self.group_size), options=options
-        )
+        seeds = draw_group_seeds(self.np_random, self.num_envs, self.group_size)
+        features, infos = super().reset(seed=seeds, options=options)
         return _drop_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
@@ -82,13 +81,8 @@ class RequestEnv(OffloadWrapper):
         if "final_obs" in infos:
             infos["final_obs"] = _drop_tau_features(infos["final_obs"])
 
-        return (
-            _drop_tau_features(features),
-            rewards - infos["job_reward"],
-            terminated,
-            truncated,
-            infos,
-        )
+        request_rewards = rewards - infos["job_reward"]
+        return _drop_tau_features(features), request_rewards, terminated, truncated, infos
 
     def action_masks(self) -> NDArray[np.bool_]:
         """The masks of valid decisions, [N, K]."""

@@ -1,5 +1,4 @@
-"""The vector environment that trains the policy for a training job's tau, its local steps per
-round.
+"""The vector environment that trains the policy for tau, a training job's local steps per round.
 
 A trained policy decides the requests. Environments form groups that all run the same episode, with
 the same arrivals and links, so that their rewards differ only by their taus
@@ -28,13 +27,17 @@ _SALT = 0x7A5
 
 
 class TauEnv(OffloadWrapper):
-    """Wraps environments with a training job.
+    """Wraps environments with a training job. An action is an index into the job's `taus`.
 
-    An action is an index into the job's `taus`, and `choose` decides the requests.
-
-    `adviser` is a rule without memory, which the agent may imitate.
     When no tau is to be decided, the mask allows only one action. Call `reset` before each episode.
-    Raises InvalidConfig unless the number of environments is a multiple of GROUP_SIZE.
+
+    Args:
+        env: The environments.
+        choose: Decides the requests.
+        adviser: A rule without memory, which the agent may imitate.
+
+    Raises:
+        InvalidConfig: The number of environments is not a multiple of GROUP_SIZE.
     """
 
     def __init__(self, env: OffloadVectorEnv, choose: ActionSelector, adviser: TauRule) -> None:
@@ -57,6 +60,7 @@ class TauEnv(OffloadWrapper):
         self.single_action_space = spaces.Discrete(int(actions.nvec[1]))
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
+
         self._offload = env
         assert env.cost_model.job is not None
         self.taus = env.cost_model.job.taus
@@ -65,7 +69,7 @@ class TauEnv(OffloadWrapper):
         self._rng = np.random.default_rng()
 
     def get_job_row(self, name: str) -> NDArray[Any]:
-        """[N] one field of the job's state as the devices observe it now, by its name in JOB_ROWS."""
+        """[N] a field of JOB_ROWS, as the devices observe it now."""
         assert self._offload.raw.job is not None
         return self._offload.raw.job[JOB_ROW[name]]
 
@@ -76,23 +80,22 @@ class TauEnv(OffloadWrapper):
     def reset(
         self, *, seed: int | None = None, options: dict[str, Any] | None = None
     ) -> tuple[FeatureDict, dict[str, Any]]:
-        """Start one episode per group with seeds drawn from `seed`, or the next ones if it is None."""
+        """Start an episode in each group, with seeds drawn from `seed`, or else the next ones."""
         if seed is not None:
             self._rng = np.random.default_rng([seed, _SALT])
-        features, infos = super().reset(
-            seed=draw_group_seeds(self._rng, self.num_envs), options=options
-        )
+        seeds = draw_group_seeds(self._rng, self.num_envs)
+        features, infos = super().reset(seed=seeds, options=options)
         return self._select_tau_features(features), infos
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and apply the chosen values of tau."""
-        features, rewards, terminated, truncated, infos = super().step(
-            np.stack([self._choose(self._features), actions], axis=1)
-        )
+        pairs = np.stack([self._choose(self._features), actions], axis=1)
+        features, rewards, terminated, truncated, infos = super().step(pairs)
         infos.pop("final_obs", None)  # it has other features
         return self._select_tau_features(features), rewards, terminated, truncated, infos
 
     def _select_tau_features(self, features: FeatureDict) -> FeatureDict:
+        """Return the features of the taus, and keep all features for deciding the next requests."""
         self._features = Features(**features)
         return {
             "state": features["state"],

@@ -22,7 +22,9 @@ class SB3VecEnv(VecEnv):
     """
 
     def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
-        """With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that
+        """Wrap `env`.
+
+        With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that
         `make_sb3_vec` describes.
         """
         assert env.metadata["autoreset_mode"] == AutoresetMode.SAME_STEP
@@ -31,9 +33,7 @@ class SB3VecEnv(VecEnv):
         super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)
 
     def reset(self) -> VecEnvObs:
-        """Start new episodes, from the seed passed to `seed()` if there was one since the last
-        reset.
-        """
+        """Start new episodes. If `seed()` was called since the last reset, its seed is used."""
         # Like `VecEnv.seed`, Gymnasium uses seed, seed + 1, ...
         features, _ = self.env.reset(seed=self._seeds[0])
         self._reset_seeds()
@@ -44,8 +44,9 @@ class SB3VecEnv(VecEnv):
         self._actions = actions
 
     def step_wait(self) -> VecEnvStepReturn:
-        """Features, rewards [N], dones [N], and an info for each environment, with
-        `terminal_observation` at an episode's end.
+        """Step, and return features, rewards [N], dones [N], and an info for each environment.
+
+        At the end of an episode, the info has the `terminal_observation`.
         """
         features, rewards, terminated, truncated, vector_infos = self.env.step(self._actions)
         infos: list[dict[str, Any]] = (
@@ -112,6 +113,7 @@ class SB3VecEnv(VecEnv):
         return env
 
     def _make_details(self) -> list[dict[str, Any]]:
+        """Make the infos of the last step, with `outcomes`, `reward_terms` and `raw`."""
         env = cast(OffloadVectorEnv, self.env.unwrapped)
         ended = env.ended
         raw = env.raw.matrix.T.tolist()
@@ -127,10 +129,10 @@ class SB3VecEnv(VecEnv):
             }
             for index, row in enumerate(raw)
         ]
+
         columns = (ended.env, ended.request, ended.cost, ended.latency_s, ended.answered)
-        for index, request, cost, latency_s, answered in zip(
-            *(column.tolist() for column in columns), strict=True
-        ):
+        outcomes = zip(*(column.tolist() for column in columns), strict=True)
+        for index, request, cost, latency_s, answered in outcomes:
             infos[index]["outcomes"].append(
                 {"request": request, "cost": cost, "latency_s": latency_s, "answered": answered}
             )
