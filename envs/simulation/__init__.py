@@ -1,3 +1,1 @@
-"""The simulators: a fast compiled one, and an event-driven one that runs the nodes' own state
-machines.
-"""
+"""The simulators: a fast compiled one, and an event-driven one that runs the nodes' own code."""

@@ -1,5 +1,4 @@
-"""Calibration of the simulators: the speeds of real machines and the runtime's overheads, fitted to
-requests on the live system.
+"""Calibrates the simulators by fitting machine speeds and overheads to live requests.
 
 The load is so light that requests hardly ever wait. Then the difference between live and simulated
 latency is the overhead of processes, sockets and scheduling, which is about constant for each link.
@@ -69,14 +68,15 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
     simulated_joules: float = 0.0
     """Device energy of the same requests in the calibrated simulator."""
     host_steal: float | None = None
-    """Steal time during the live requests, as a share of processor time.
+    """Steal time during the live requests, as a share of CPU time.
 
     It is None if the system does not report it.
     """
 
     def describe_inaccuracy(self) -> list[str]:
-        """A warning if the calibrated simulator is inaccurate, which is usual on a busy machine;
-        else empty.
+        """Return a warning if the calibrated simulator is inaccurate, or else an empty list.
+
+        That is usual on a busy machine.
         """
         if self.median_abs_fraction <= BUSY_FRACTION:
             return []
@@ -89,11 +89,10 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
-    """The scenario with a light load, and without caches, tenants, privacy limit, background load
-    and training job.
+    """Return the scenario with a light load.
 
-    If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower
-    rate.
+    It has no caches, tenants, privacy limit, background load or training job. If the model takes
+    longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
     """
     stretch = 1.0
     fewest = 0
@@ -142,32 +141,34 @@ def get_max_attempts(scenario: Scenario) -> int:
 
 
 def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
-    """Fit speeds and overheads to one episode on `live`, a system of
-    `make_calibration_scenario(scenario, profile)`.
+    """Fit speeds and overheads to one episode on the live system.
+
+    `live` must be a system of `make_calibration_scenario(scenario, profile)`.
 
     The measurement is repeated, up to `get_max_attempts` in all, if the overheads exceed the
     scenario's deadline, or if the steal time or the residuals are too large and it took less than
     `LONG_S`. The smallest overheads count, because a busy host only increases them.
     Raises SystemFailure if even these exceed the deadline.
     """
+    deadline_s = scenario.workload.deadline_s
     attempts: list[tuple[Profile, Residuals]] = []
     while len(attempts) < get_max_attempts(scenario):
         began_s = time.perf_counter()
-        attempts.append(_calibrate_once(profile, scenario, live))
-        calibrated, fit = attempts[-1]
-        undisturbed = fit.median_abs_fraction <= DISTURBED_FRACTION and not is_disturbed(
-            fit.host_steal
-        )
+        calibrated, fit = _calibrate_once(profile, scenario, live)
+        attempts.append((calibrated, fit))
+
+        is_accurate = fit.median_abs_fraction <= DISTURBED_FRACTION
+        undisturbed = is_accurate and not is_disturbed(fit.host_steal)
         is_long = time.perf_counter() - began_s > LONG_S
-        if (undisturbed or is_long) and calibrated.overheads.base_s < scenario.workload.deadline_s:
-            return attempts[-1]
+        if (undisturbed or is_long) and calibrated.overheads.base_s < deadline_s:
+            return calibrated, fit
 
     calibrated, fit = min(attempts, key=lambda attempt: _sum_overheads_s(attempt[0].overheads))
-    if calibrated.overheads.base_s >= scenario.workload.deadline_s:
+    if calibrated.overheads.base_s >= deadline_s:
         raise SystemFailure(
             f"this host is too busy to measure: in {len(attempts)} attempt(s) the overhead of a"
             f" request was at least {calibrated.overheads.base_s:.2f} s, and the deadline is"
-            f" {scenario.workload.deadline_s:g} s; profile again when the host is idle"
+            f" {deadline_s:g} s; profile again when the host is idle"
         )
     return calibrated, fit
 
@@ -175,7 +176,7 @@ def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profi
 def _pair_answered(
     live: dict[int, Outcome], simulated: dict[int, Outcome]
 ) -> list[tuple[Outcome, Outcome]]:
-    """The live and the simulated outcome of each request that has a prediction in both."""
+    """The live and the simulated outcome of each request that got a response in both."""
     pairs = [
         (outcome, simulated[request_id])
         for request_id, outcome in live.items()
@@ -191,23 +192,23 @@ def _sum_overheads_s(overheads: Overheads) -> float:
 def _calibrate_once(
     profile: Profile, scenario: Scenario, live: System
 ) -> tuple[Profile, Residuals]:
+    """Take the four steps in this module's docstring."""
     meter = StealMeter()
     measured, observations = _measure(live, list_calibration_decisions(profile))
     steal = meter.fraction()
+
     light_load = make_calibration_scenario(scenario, profile)
     requests = [
         (seen, summarise_outcome(seen.request_id, measured[seen.request_id]))
         for seen in observations
     ]
     profile = fit_speeds_and_links(profile, light_load, requests)
-    without_overheads = replace(profile, overheads=Overheads())
-    calibrated = replace(
-        profile,
-        overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)),
-    )
-    return calibrated, replace(
-        compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal
-    )
+
+    without_overheads = _simulate(replace(profile, overheads=Overheads()), light_load, measured)
+    calibrated = replace(profile, overheads=fit_overheads(measured, without_overheads))
+
+    residuals = compute_residuals(measured, _simulate(calibrated, light_load, measured))
+    return calibrated, replace(residuals, host_steal=steal)
 
 
 def fit_speeds_and_links(
@@ -223,17 +224,8 @@ def fit_speeds_and_links(
     """
     if profile.speeds is None:
         return profile
-    comparer = RequestComparer(
-        build_cost_model(profile, scenario, list_valid_decisions(profile, scenario.techniques))
-    )
-    ratios = defaultdict(list)
-    for observation, ended in requests:
-        if ended.status == "ok" and ended.decision is not None:
-            for part, times in comparer.compare_times(observation, ended).items():
-                # "" collects the requests of all variants.
-                for variant in ("", ended.decision.variant):
-                    ratios[part, variant].append(times.measured_s / times.expected_s)
 
+    ratios = _collect_time_ratios(profile, scenario, requests)
     speeds = {}
     for tier, speed in zip(TIERS, profile.speeds, strict=True):
         machine = profile.machines[tier]
@@ -246,29 +238,49 @@ def fit_speeds_and_links(
             name: speed.get_slowdown(name) * _average_ratios(ratios[tier, name], usual)
             for name in (profile.full_variant, *profile.variants)
         }
-        limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[
-            :MAX_MEASURED_VARIANTS
-        ]
+        limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())
         corrected = replace(
-            speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual)
+            speed,
+            slowdowns=limited[:MAX_MEASURED_VARIANTS],
+            decoding=limit_slowdown(speed.decoding * usual),
         )
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
 
-    return _fit_links(
-        fit_profile_to_speeds(profile, speeds), [observation for observation, _ in requests]
-    )
+    observations = [observation for observation, _ in requests]
+    return _fit_links(fit_profile_to_speeds(profile, speeds), observations)
+
+
+def _collect_time_ratios(
+    profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]
+) -> defaultdict[tuple[str, str], list[float]]:
+    """The ratios of measured to expected times, by part of the system and variant.
+
+    The variant "" collects the requests of all variants.
+    """
+    decisions = list_valid_decisions(profile, scenario.techniques)
+    comparer = RequestComparer(build_cost_model(profile, scenario, decisions))
+
+    ratios: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    for observation, ended in requests:
+        if ended.status != "ok" or ended.decision is None:
+            continue
+        for part, times in comparer.compare_times(observation, ended).items():
+            for variant in ("", ended.decision.variant):
+                ratios[part, variant].append(times.measured_s / times.expected_s)
+    return ratios
 
 
 def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile:
+    """Give each link the median rate and delay observed while its far end was reachable."""
     links = {}
     for index, name in enumerate(("uplink", "wan")):
-        if views := [seen.links[index] for seen in observations if seen.nodes[index + 1].reachable]:
-            rate = max(
-                statistics.median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S
-            )
-            links[name] = LinkProfile(
-                rate_bytes_per_s=rate, delay_s=statistics.median(view.delay_s for view in views)
-            )
+        views = [seen.links[index] for seen in observations if seen.nodes[index + 1].reachable]
+        if not views:
+            continue
+
+        rate = statistics.median(view.rate_bytes_per_s for view in views)
+        delay_s = statistics.median(view.delay_s for view in views)
+        links[name] = LinkProfile(rate_bytes_per_s=max(rate, FLOOR_BYTES_PER_S), delay_s=delay_s)
     return replace(profile, **links)
 
 
@@ -284,12 +296,14 @@ def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:
 
 
 def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Overheads:
-    """Overheads, each at least 0, from the medians of live minus simulated latency for requests
-    that cross 0, 1 and 2 links.
+    """Fit the overheads, each at least 0, to the difference of live and simulated latency.
+
+    They come from its medians for requests that cross 0, 1 and 2 links.
     """
     gaps: dict[int, list[float]] = {0: [], 1: [], 2: []}
     for real, modelled in _pair_answered(live, simulated):
         gaps[_count_hops(real)].append(real.latency_s - modelled.latency_s)
+
     base_s, edge_s, cloud_s = (
         statistics.median(gaps[hops]) if gaps[hops] else 0.0 for hops in (0, 1, 2)
     )
@@ -299,9 +313,7 @@ def fit_overheads(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Ov
 
 
 def compute_residuals(live: dict[int, Outcome], simulated: dict[int, Outcome]) -> Residuals:
-    """Medians of the differences in latency over requests that were answered both live and in
-    simulation.
-    """
+    """The median differences in latency, over requests answered both live and in simulation."""
     pairs = [
         (real.latency_s, modelled.latency_s) for real, modelled in _pair_answered(live, simulated)
     ]
@@ -324,6 +336,7 @@ def _count_hops(outcome: Outcome) -> int:
 def _measure(
     live: System, decisions: tuple[Decision, ...]
 ) -> tuple[dict[int, Outcome], list[Observation]]:
+    """Run an episode with the decisions in turn. Returns outcomes by id, and observations."""
     step = live.reset(CALIBRATION_SEED)
     outcomes = list(step.outcomes)
     turns = itertools.cycle(decisions)
@@ -338,6 +351,7 @@ def _measure(
 def _simulate(
     profile: Profile, light_load: Scenario, measured: dict[int, Outcome]
 ) -> dict[int, Outcome]:
+    """Replay the decisions of the `measured` outcomes in the event-driven simulator."""
     system = EventSystem(light_load, profile, split="test")
     decisions = {
         request_id: outcome.decision

@@ -36,7 +36,7 @@ class JobRounds:
     def restart(self, tau: TauSpec | None) -> None:
         """Start the job anew in all environments.
 
-        `tau`: the rule that sets tau; None: decisions set it.
+        `tau` is the rule that sets tau. If it is None, decisions set it.
         """
         job = self.job
         num_envs = self.num_envs
@@ -61,8 +61,10 @@ class JobRounds:
 
         self.tau_now = self._tau.copy()
         """Local steps of the present round."""
-        self.num_rounds, self.num_steps = np.zeros((2, num_envs), dtype=np.int64)
-        """Aggregated rounds, and the local steps of each client in them."""
+        self.num_rounds = np.zeros(num_envs, dtype=np.int64)
+        """Aggregated rounds."""
+        self.num_steps = np.zeros(num_envs, dtype=np.int64)
+        """The local steps of each client in the aggregated rounds."""
         self.began_s = np.zeros(num_envs)
         """Start of the present round: the last aggregation."""
         self._runs = job.convergence.start(num_envs)
@@ -131,6 +133,8 @@ class JobRounds:
     def report(self, env: int) -> JobReport:
         """Results of one environment's job so far."""
         return JobReport(
-            num_rounds=int(self.num_rounds[env]), num_steps=int(self.num_steps[env]),
-            initial_loss=float(self.initial_loss[env]), final_loss=float(self.loss[env]),
-        )  # fmt: skip
+            num_rounds=int(self.num_rounds[env]),
+            num_steps=int(self.num_steps[env]),
+            initial_loss=float(self.initial_loss[env]),
+            final_loss=float(self.loss[env]),
+        )

@@ -52,7 +52,7 @@ def build_tier_manifests(
 ) -> dict[Tier, TierManifest]:
     """The manifest of each tier.
 
-    `input_spec`: shape and dtype of the images, if the simulation has them.
+    `input_spec` is the shape and dtype of the images, if the simulation has them.
     """
     plain = {tier: _build_manifest(profile, split, tier, input_spec) for tier in TIERS}
     return {
@@ -99,14 +99,14 @@ def _build_variant(
         exit_shares = tuple((counts / len(taken)).tolist())
 
     inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
+    logits = TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32")
     return VariantInfo(
         cuts=tuple(
             (inputs if cut == 0 else _make_bytes_spec(size),)
             for cut, size in enumerate(info.cut_bytes)
         ),
         segments={},
-        outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),)
-        * num_exits,
+        outputs=((logits,),) * num_exits,
         stage_reference_s=info.stage_s.get(tier) or (0.0,) * profile.num_stages,
         head_reference_s=info.head_s[tier],
         accuracy=info.accuracy,

@@ -24,21 +24,16 @@ class OtherClients:
             topology.get_uplink(make_node_name("device", index), "edge")
             for index in range(1, num_clients)
         )
-        drawn = (draw_rates(link.config.rate, seed, link.name, "up", zero_s) for link in links)
-        self._uplinks = [(trace, rates.tolist()) for trace, rates in drawn]
+        traces = (draw_rates(link.config.rate, seed, link.name, "up", zero_s) for link in links)
+        self._uplinks = [(trace, rates.tolist()) for trace, rates in traces]
         self._delay_s = topology.uplink.delay_s
 
     def compute_last_arrival_s(self, num_bytes: float, at_s: float) -> float:
-        """When the edge has all their updates, if they send them at `at_s`; -inf without other
-        clients.
+        """When the edge has all their updates, if they send them at `at_s`.
+
+        Without other clients, the result is -inf.
         """
-        return (
-            max(
-                (
-                    compute_sent_at_s(trace, rates, num_bytes, at_s)
-                    for trace, rates in self._uplinks
-                ),
-                default=-math.inf,
-            )
-            + self._delay_s
-        )
+        sent_at_s = [
+            compute_sent_at_s(trace, rates, num_bytes, at_s) for trace, rates in self._uplinks
+        ]
+        return max(sent_at_s, default=-math.inf) + self._delay_s

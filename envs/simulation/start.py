@@ -1,6 +1,4 @@
-"""The time before a simulated episode: nodes start early enough to know their links, as live nodes
-do.
-"""
+"""The time before a simulated episode, in which nodes measure their links as live nodes do."""
 
 from __future__ import annotations
 
@@ -14,7 +12,8 @@ from drlctl.runtime.messages import TIERS
 
 BOOT_S = 1.0
 """When the first node starts. It is not 0, because state machines use that time for "never"."""
-_PHASE_SALT, _SPEED_SALT = 13, 17
+_PHASE_SALT = 13
+_SPEED_SALT = 17
 
 
 def compute_time_zero_s(topology: Topology) -> float:
@@ -24,14 +23,14 @@ def compute_time_zero_s(topology: Topology) -> float:
         max(link.delay_s for key, link in topology.links.items() if key.endswith(kind))
         for kind in ("uplink", "wan")
     )
-    return BOOT_S + (math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3) * period_s
+    num_periods = math.ceil((PREPARE_S + 4 * delays_s) / period_s) + 3
+    return BOOT_S + num_periods * period_s
 
 
 def draw_first_pings_s(topology: Topology, seed: int) -> list[float]:
     """When the first device, the edges and each further device send their first ping."""
-    phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(
-        1 + topology.num_devices
-    )
+    rng = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT])
+    phases = rng.random(1 + topology.num_devices)
     return [BOOT_S + phase * topology.telemetry_period_s for phase in phases.tolist()]
 
 

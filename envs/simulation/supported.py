@@ -1,5 +1,4 @@
-"""Lists the features of a scenario that only the event-driven simulator models, and those that
-neither simulator models.
+"""Lists the features of a scenario that only the event-driven simulator models, or neither.
 
     compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits,
                    the radio and a job
@@ -48,11 +47,14 @@ def has_numba() -> bool:
 
 
 def choose_training_steps(scenario: Scenario) -> int:
-    """Number of decisions to train on: the scenario's `training.timesteps`, or else enough to
-    converge in the built-in scenarios.
+    """The number of decisions to train on.
+
+    It is the scenario's `training.timesteps`, or else enough to converge in the built-in scenarios.
     """
+    if scenario.training.timesteps:
+        return scenario.training.timesteps
     is_long = scenario.job is not None and not list_event_driven_features(scenario)
-    return scenario.training.timesteps or (1_000_000 if is_long else 200_000)
+    return 1_000_000 if is_long else 200_000
 
 
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
@@ -75,16 +77,12 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
 
 
 def describe_training_gaps(scenario: Scenario) -> list[str]:
-    """Lines to print before training: reasons for the slower simulator, and features that it does
-    not model.
-    """
-    return [
-        *(
-            f"training uses the slower event-driven simulator because of {text}"
-            for text in list_event_driven_features(scenario)
-        ),
-        *describe_unmodelled(list_unmodelled(scenario)),
+    """Lines to print before training: why the slower simulator is used, and what it lacks."""
+    reasons = [
+        f"training uses the slower event-driven simulator because of {text}"
+        for text in list_event_driven_features(scenario)
     ]
+    return reasons + describe_unmodelled(list_unmodelled(scenario))
 
 
 def describe_unmodelled(texts: Iterable[str]) -> list[str]:
@@ -126,9 +124,8 @@ def _count_most_waiting(scenario: Scenario, tier: Tier) -> int:
     Background load is unlimited, so then it is the default limit.
     """
     has_background = scenario.background.rate_per_s > 0 or scenario.background.burst_rate_per_s > 0
-    in_flight = scenario.topology.max_in_flight * (
-        1 if tier == "device" else scenario.topology.num_devices
-    )
     if tier == "edge" and has_background:
         return TierConfig().max_waiting
-    return min(in_flight, TierConfig().max_waiting)
+
+    num_devices = 1 if tier == "device" else scenario.topology.num_devices
+    return min(scenario.topology.max_in_flight * num_devices, TierConfig().max_waiting)

@@ -1,8 +1,7 @@
-"""Variations of a scenario, so that one policy learns the links and loads that it will meet, and
-not only the measured ones.
+"""Variations of a scenario, so that a policy learns more links and loads than the measured ones.
 
     uplink, wan    rates from RATE_FACTOR times less to as many times more, often with fades and
-                   outages delays from DELAY_FACTOR times less, up to a round trip as long as the
+                   outages; delays from DELAY_FACTOR times less, up to a round trip as long as the
                    deadline; jitter and loss
     requests       from LIGHTER times fewer to HEAVIER times more
     background     from an idle edge to one with more work than it can do
@@ -21,7 +20,7 @@ from msgspec.structs import replace
 from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, compute_delay_range_s
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, compute_mean_rate_per_s, make_background_decision
-from drlctl.runtime.core.topology import LinkConfig
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.transport.link_rates import (
@@ -47,8 +46,9 @@ _SALT = 15
 
 
 def emulate_link(config: LinkConfig, measured: LinkProfile) -> LinkConfig:
-    """The configuration of an emulated link as it is; for a real link, an emulated one with the
-    measured rate and delay.
+    """Replace a real link with an emulated one that has the measured rate and delay.
+
+    A link that is already emulated is returned as it is.
     """
     if config.emulated:
         return config
@@ -74,24 +74,23 @@ def compute_background_job_s(scenario: Scenario, profile: Profile) -> float:
 
 
 def scale_background(scenario: Scenario, profile: Profile, load: float) -> BackgroundConfig:
-    """Background requests with the scenario's bursts that take this share of the edge's time;
-    unchanged if the edge cannot run them.
+    """Return background requests that take the share `load` of the edge's time.
+
+    They have the scenario's bursts. The background is unchanged if the edge cannot run them.
     """
     before = scenario.background
-    job_s = (
-        compute_background_job_s(scenario, profile)
-        * profile.find_cores(scenario.topology, "edge").load_factor
-    )
+    alone_s = compute_background_job_s(scenario, profile)
+    job_s = alone_s * profile.find_cores(scenario.topology, "edge").load_factor
     if not job_s:
         return before
+
     if compute_mean_rate_per_s(before) > 0:
         shape = before
     else:
         shape = replace(before, rate_per_s=1.0, burst_rate_per_s=1.0)
 
-    factor = min(
-        load / job_s, MOST_BACKGROUND * compute_mean_rate_per_s(scenario.workload)
-    ) / compute_mean_rate_per_s(shape)
+    max_rate_per_s = MOST_BACKGROUND * compute_mean_rate_per_s(scenario.workload)
+    factor = min(load / job_s, max_rate_per_s) / compute_mean_rate_per_s(shape)
     return replace(
         shape,
         rate_per_s=factor * shape.rate_per_s,
@@ -108,35 +107,37 @@ def draw_episode_scenario(
     """
     measured = {"uplink": profile.uplink, "wan": profile.wan}
     topology = scenario.topology.map_links(lambda kind, link: emulate_link(link, measured[kind]))
-    if (
-        varied_share
-        and (rng := np.random.default_rng([seed & 0xFFFFFFFF, _SALT])).random() < varied_share
-    ):
-        load = scenario.workload
-        topology = topology.map_links(
-            lambda _, link: (
-                _vary_link(link, load.deadline_s, rng) if rng.random() < CHANGED else link
-            )
-        )
-        if rng.random() < CHANGED:
-            factor = _draw_log_uniform(1 / LIGHTER, HEAVIER, rng)
-            scenario = replace(
-                scenario,
-                workload=replace(
-                    load,
-                    rate_per_s=factor * load.rate_per_s,
-                    burst_rate_per_s=factor * load.burst_rate_per_s,
-                ),
-            )
-        if rng.random() < CHANGED:
-            # Draws below 0 give an idle edge.
-            scenario = replace(
-                scenario,
-                background=scale_background(
-                    scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))
-                ),
-            )
+    if varied_share:
+        rng = np.random.default_rng([seed & 0xFFFFFFFF, _SALT])
+        if rng.random() < varied_share:
+            topology = _vary_links(topology, scenario.workload.deadline_s, rng)
+            scenario = _vary_loads(scenario, profile, rng)
     return replace(scenario, topology=topology)
+
+
+def _vary_links(topology: Topology, deadline_s: float, rng: np.random.Generator) -> Topology:
+    """Vary each link with the probability CHANGED."""
+    return topology.map_links(
+        lambda _, link: _vary_link(link, deadline_s, rng) if rng.random() < CHANGED else link
+    )
+
+
+def _vary_loads(scenario: Scenario, profile: Profile, rng: np.random.Generator) -> Scenario:
+    """Vary the rate of requests and the background load, each with the probability CHANGED."""
+    if rng.random() < CHANGED:
+        factor = _draw_log_uniform(1 / LIGHTER, HEAVIER, rng)
+        workload = replace(
+            scenario.workload,
+            rate_per_s=factor * scenario.workload.rate_per_s,
+            burst_rate_per_s=factor * scenario.workload.burst_rate_per_s,
+        )
+        scenario = replace(scenario, workload=workload)
+
+    if rng.random() < CHANGED:
+        # Draws below 0 give an idle edge.
+        edge_load = max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))
+        scenario = replace(scenario, background=scale_background(scenario, profile, edge_load))
+    return scenario
 
 
 def _vary_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) -> LinkConfig:

@@ -2,8 +2,9 @@
 
 It runs N environments in turn.
 
-    simulator.py --> episode_batch.py --> loop.py --> device.py --> dispatcher.py --> pipeline.py --> hops.py, workers.py --> state.py
-                                                  --> servers.py ------------------->
+    simulator.py --> episode_batch.py --> loop.py
+    loop.py --> device.py --> dispatcher.py --> pipeline.py --> hops.py, workers.py --> state.py
+            --> servers.py ------------------->
 
 From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports
 numba. TCP, link estimates, heartbeats and the rules of runtime/core/latency.py are the functions of

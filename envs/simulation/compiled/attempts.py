@@ -1,5 +1,4 @@
-"""The attempts of requests in the compiled simulator: their slots, the lists that they are in, and
-their sizes and durations.
+"""The attempts of requests in the compiled simulator: their slots, lists, sizes and durations.
 
 The device's attempts of a request are a list from `first_attempt` on, linked by `sibling`. A server
 makes one attempt for each Work, which the sender's attempt has as `upstream`. All of them are freed
@@ -132,8 +131,9 @@ def expect_work_s(sim: SimState, attempt: SimulatedAttempt) -> float:
 
 
 def estimate_decode_s(sim: SimState, tier: int, more_bytes: float) -> float:
-    """The time in which a tier's usual machine decodes an image file that is `more_bytes` larger
-    than the mean.
+    """The time in which a tier's usual machine decodes an image file.
+
+    The file is `more_bytes` larger than the mean.
     """
     constants = sim.env.constants
     return constants.decode_s[tier] + constants.decode_s_per_byte[tier] * more_bytes

@@ -1,5 +1,6 @@
-"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside
-the code, or in the user's cache.
+"""Compiles the event loop with numba, once, in one or two minutes.
+
+numba keeps the result beside the code, or in the user's cache.
 """
 
 from __future__ import annotations
@@ -71,9 +72,7 @@ SPECIAL: dict[object, dict[str, Any]] = {
     hops.get_rates: {"_nrt": True},
     hops.get_transfers: {"_nrt": True},
 }
-"""Functions that need other options, because they return a tuple with a record, or a part of an
-array.
-"""
+"""Functions that need other options, as they return a tuple with a record or part of an array."""
 NOT_INLINED = (estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe)
 """Long functions with several callers.
 
@@ -99,7 +98,7 @@ def compile_loop() -> CompiledLoop:
 
     from drlctl.envs.simulation.compiled.helper_pipeline import HelperPipeline
 
-    # Without inlining, each call copies the Simulation state, and the loop takes twice as long.
+    # Without inlining, each call copies the whole `SimState`, and the loop takes twice as long.
     for module in MODULES:
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:

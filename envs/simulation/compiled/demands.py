@@ -1,5 +1,6 @@
-"""The table of demands: for each exit path, its true work and bytes, and what the nodes expect of
-its decision.
+"""The table of demands: each exit path's true work and bytes, and what the nodes expect of it.
+
+Their expectations depend only on the path's decision.
 """
 
 from __future__ import annotations

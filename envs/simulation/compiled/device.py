@@ -1,7 +1,9 @@
-"""The compiled simulator's device: a request from its arrival to its outcome, as in
-runtime/core/device.
+"""The compiled simulator's device, which takes a request from its arrival to its outcome.
 
-    on_arrival --> wait for a credit --> ask --> on_decided --> resume, for each ended attempt and timer --> end
+It follows runtime/core/device:
+
+    on_arrival --> wait for a credit --> ask --> on_decided
+               --> resume, for each ended attempt and timer --> end
 
 A request is open from its admission to its end. Its `place` is its index in `sim.requests`, and
 `following` links it into a list: of its device's open requests, of the ended ones, or of the free
@@ -74,8 +76,9 @@ def _note_client(sim: SimState, node: int) -> None:
 
 
 def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
-    """Take a free place of `sim.requests`, or the next unused one, and reset its record for a new
-    request of this device.
+    """Reset a record of `sim.requests` for a new request of this device.
+
+    It takes a free place, or else the next unused one.
     """
     env = sim.env
     place = env.first_free
@@ -294,8 +297,9 @@ def on_start(sim: SimState, node: int) -> None:
 
 
 def charge_heartbeats(sim: SimState, node: int) -> None:
-    """Charge the device's accounts, and its next admitted request, with the radio energy of the
-    present event's heartbeats.
+    """Charge for the radio energy of the present event's heartbeats.
+
+    Both the device's accounts and its next admitted request are charged.
     """
     device = sim.devices[node]
     while device.num_uncharged:
@@ -306,9 +310,7 @@ def charge_heartbeats(sim: SimState, node: int) -> None:
 
 
 def set_rest(sim: SimState, node: int) -> None:
-    """Set the rest, which is the pause between a device's heartbeats, from its recent requests and
-    its budget.
-    """
+    """Set the pause between a device's heartbeats, its rest, from recent requests and budget."""
     env = sim.env
     device = sim.devices[node]
     idle_after_s = env.constants.idle_after_s

@@ -1,5 +1,6 @@
-"""A device's dispatcher in the compiled simulator, as in runtime/core/device/dispatcher.py, for one
-tenant and hard deadlines.
+"""A device's dispatcher in the compiled simulator, for one tenant and hard deadlines.
+
+It follows runtime/core/device/dispatcher.py.
 
 All requests have the same time limit. So the queue, earliest deadline first, is the device's open
 requests that have `is_queued`. A request's options are its attempts in the state WAITING.
@@ -48,9 +49,7 @@ def hold_undecided(sim: SimState, request: SimulatedRequest) -> bool:
 
 
 def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) -> None:
-    """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse
-    it.
-    """
+    """Start the attempt that follows a request's decision, queue it for a credit, or refuse it."""
     demand = sim.demands[attempt.path]
     estimator.update(sim, attempt, NOTHING_AHEAD)
     if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, sim.env.now_s):
@@ -69,8 +68,9 @@ def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) 
 
 
 def offer(sim: SimState, request: SimulatedRequest) -> None:
-    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let
-    those for servers wait.
+    """Start the fastest of a request's NEW attempts that is on time and has a credit.
+
+    If there is none, those for servers wait.
     """
     forget(sim, request)
     best = NONE
@@ -185,8 +185,9 @@ def advance(sim: SimState, node: int) -> int:
 
 
 def _pick(sim: SimState, node: int) -> tuple[int, int]:
-    """The request that gets the next credit, with the option that starts; with NONE if it is
-    undecided.
+    """The request that gets the next credit, and the option that starts.
+
+    The option is NONE if the request is undecided.
     """
     now_s = sim.env.now_s
     device = sim.devices[node]
@@ -272,7 +273,7 @@ def _is_first_for_machine(sim: SimState, request: SimulatedRequest) -> bool:
 
 
 def _find_machine(sim: SimState, request: SimulatedRequest) -> tuple[int, int]:
-    """The hop and the tier for which a request waits; NONE for both if it has no waiting attempt."""
+    """The hop and the tier for which a request waits, or NONE twice if no attempt waits."""
     first = _find_first_option(sim, request)
     if first == NONE:
         return NONE, NONE
@@ -309,8 +310,9 @@ def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
 
 
 def estimate_device_wait_s(sim: SimState, request: SimulatedRequest) -> float:
-    """The device's backlog before a request, including its own stages of the attempts that wait for
-    a credit.
+    """The device's backlog before a request.
+
+    It includes the device's own stages of the attempts that wait for a credit.
     """
     return (
         workers.estimate_wait_s(sim, request.node, request.due_at_s)

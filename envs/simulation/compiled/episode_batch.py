@@ -4,9 +4,8 @@
 numpy side of the compiled loop (loop.py): it owns the arrays of the state, grows them when the loop
 asks for room, and prices the requests that have ended.
 
-Here `sims` are those arrays, with a row for each environment, and not a scenario with its profile.
-Their `jobs` are computations that wait at the nodes, whereas `job` is the training job. A hop is
-the connection from a node to one above.
+`sims` are those arrays, with a row for each environment. Their `jobs` are computations that wait at
+the nodes, whereas `job` is the training job. A hop is the connection from a node to one upstream.
 
 The loop does not see actions. It gets exit paths: a decision together with the exit at which this
 request will leave the network. `Setup` has the work and the bytes of each. A `Pool` has episodes
@@ -122,10 +121,10 @@ class EpisodeBatch:
     def start(
         self, pool: Pool, workloads: np.ndarray, links: np.ndarray, tau: TauSpec | None = None
     ) -> None:
-        """Start episodes with empty queues: in environment n the workload of pooled episode
-        `workloads[n]` on the links of `links[n]`.
+        """Start episodes with empty queues.
 
-        `tau`: the rule that sets the training job's tau.
+        Environment n plays the workload of the pooled episode `workloads[n]` on the links of
+        `links[n]`. `tau` is the rule that sets the training job's tau.
         """
         self.index = 0
         """Number of decided requests in each environment."""
@@ -201,10 +200,10 @@ class EpisodeBatch:
         return raw
 
     def decide(self, actions: np.ndarray) -> EndedBatch:
-        """Execute actions, and simulate until a device asks again, or after the last decision until
-        all requests have ended.
+        """Execute actions, and simulate until a device asks again.
 
-        Raises InvalidDecision unless there is one valid action for each environment.
+        After the last decision, it simulates until all requests have ended. Raises InvalidDecision
+        unless there is one valid action for each environment.
         """
         setup = self.setup
         # Compiled code checks no index.
@@ -222,11 +221,10 @@ class EpisodeBatch:
         return self._price_ended(self._advance(exit_paths))
 
     def compute_pending_cost(self) -> np.ndarray:
-        """[N] cost of the decided requests that have not ended, if no further requests come and the
-        training job pauses.
+        """[N] cost of the decided requests that have not ended.
 
-        Undecided requests count with the latency that they have so far, unless the price is the
-        user's own.
+        It assumes that no further requests come, and that the training job pauses. Undecided
+        requests count with the latency that they have so far, unless the price is the user's own.
         """
         sims = self.sims
         forks = self._forks

@@ -1,9 +1,8 @@
-"""A pool of simulated episodes: arrivals, inputs, background load and link rates, which do not
-depend on decisions.
+"""A pool of simulated episodes: their arrivals, inputs, background load and link rates.
 
-The pool has P episodes from P seeds. A reset only selects from it, so it costs almost nothing
-during training. The first episodes are those of their seeds. Later ones combine the workload of one
-seed with the links of another, which gives P^2 different episodes.
+None of these depend on decisions. The pool has P episodes from P seeds. A reset only selects from
+it, so it costs almost nothing during training. The first episodes are those of their seeds. Later
+ones combine the workload of one seed with the links of another, which gives P^2 different episodes.
 
 The pool also has the initial state of each episode, as arrays of the records in state.py. A hop is
 the connection from a node (`lower`) to one above it (`upper`). Several hops may share a link.
@@ -236,9 +235,7 @@ class Pool:
 
 
 def _sort_arrivals(requests: DrawnRequests, more_bytes: np.ndarray) -> np.ndarray:
-    """The DrawnArrival records of an episode in order of arrival, followed by one with an infinite
-    time.
-    """
+    """An episode's DrawnArrival records in order of arrival, and then one with an infinite time."""
     ids = requests.arrival_s.argsort(kind="stable")
     arrivals = np.zeros(len(ids) + 1, make_dtype(DrawnArrival))
     arrivals["at_s"] = np.append(requests.arrival_s[ids], np.inf)

@@ -22,9 +22,7 @@ from drlctl.runtime.core.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 Ahead = tuple[float, int, float, float]
-"""The fields of `WorkAhead`: seconds on the device, bytes on the uplink, and seconds on edge and
-cloud.
-"""
+"""The fields of `WorkAhead`: device seconds, uplink bytes, edge seconds and cloud seconds."""
 NOTHING_AHEAD = (0.0, 0, 0.0, 0.0)
 
 
@@ -130,8 +128,9 @@ def _estimate_server(sim: SimState, attempt: SimulatedAttempt, tier: int) -> tup
 
 
 def expect_load(sim: SimState, hop: Hop) -> HopLoad:
-    """The servers' last reports, plus the attempts that those cannot contain, minus the work done
-    since.
+    """Estimate the servers' load from their last reports.
+
+    It adds the attempts that the reports cannot contain, and subtracts the work done since.
     """
     now_s = sim.env.now_s
     edge_free_at_s = contention.expect_free_at_s(

@@ -2,7 +2,7 @@
 
 Events at the same time keep the order in which they were scheduled.
 
-`SimState` is here the state of one simulated environment (state.py). A `request` is an index into
+`SimState` is the state of one simulated environment (state.py). A `request` is an index into
 `sim.requests`, whose slots are reused. `sim.events` is the heap from index 1 on, and index 0 holds
 the event that is being handled. `sim.timers` has one timer for each node in its second half. Each
 parent is a copy of its earlier child, so index 1 is the earliest.

@@ -1,6 +1,4 @@
-"""The further attempts of a request in the compiled simulator, as in
-runtime/core/device/failover.py.
-"""
+"""A request's further attempts in the compiled simulator, as in runtime/core/device/failover.py."""
 
 from __future__ import annotations
 

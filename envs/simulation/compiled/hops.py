@@ -1,11 +1,10 @@
-"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in
-runtime/core/peers/connection.py.
+"""Messages on a hop and the link estimates, as in runtime/core/peers/connection.py.
 
-Here a `SimState` is the whole state of one simulated environment (state.py). Tiers are the numbers
-0 to 2, from the device up. A parameter `request` of type int is a place in `sim.requests`. A
-parameter `index` is the number of a hop in `sim.hops`. A transfer is a payload that was sent up and
-is not yet acknowledged. Several hops of a node may share one link. Their `owner` hop then keeps the
-transfers of all of them (`Hop` in state.py).
+A hop is a connection from a node to one upstream. A `SimState` is the whole state of one simulated
+environment (state.py). Tiers are the numbers 0 to 2, from the device up. A parameter `request` of
+type int is a place in `sim.requests`. A parameter `index` is the number of a hop in `sim.hops`. A
+transfer is a payload that was sent up and is not yet acknowledged. Several hops of a node may share
+one link. Their `owner` hop then keeps the transfers of all of them (`Hop` in state.py).
 """
 
 from __future__ import annotations
@@ -104,7 +103,7 @@ def expect_ack(sim: SimState, index: int, num_bytes: int) -> int:
 
 
 def expect_queue(sim: SimState, index: int) -> tuple[float, float]:
-    """The bytes that have not left over a hop's link yet, and how late the next acknowledgement is."""
+    """The bytes still to leave over a hop's link, and how late the next acknowledgement is."""
     return link_estimate.expect_queue(
         sim.hops[index].estimate, get_transfers(sim, index), sim.env.now_s
     )

@@ -1,8 +1,7 @@
-"""The training job of N environments: the progress of its rounds, whose times come from the event
-loop (local_steps.py).
+"""The progress of the training job's rounds in N environments.
 
 In each round, the device gets weights, takes tau gradient steps (local steps), and sends an update.
-No network is really trained.
+The times of the rounds come from the event loop (local_steps.py). No network is really trained.
 
 `JobRounds` keeps tau and the loss. The loop and this module share one record for each environment,
 `envs["steps"]`. This module writes the work of a round into it. The loop simulates that round, sets
@@ -70,8 +69,9 @@ class JobRun(JobRounds):
         )
 
     def _plan(self, steps: np.ndarray, which: np.ndarray, lands_at_s: np.ndarray) -> None:
-        """Set the work of the rounds whose weights arrive at `lands_at_s` [n], and the arrival of
-        the other clients' updates.
+        """Set the work of the next rounds, and when the other clients' updates arrive.
+
+        The weights of these rounds arrive at `lands_at_s` [n].
         """
         steps["work_s"][which] = work_s = self.compute_work_s(which)
         sent = zip(which.tolist(), (lands_at_s + work_s).tolist(), strict=True)

@@ -29,12 +29,10 @@ class JobObserver:
     def __init__(self, num_envs: int) -> None:
         self._present, self._before = np.zeros((2, 7, num_envs))
         self._decided, self._decided_at_s = np.zeros((2, num_envs))
-        """[N] each: the number of the round in which a decision last set tau, and the time of that
-        decision.
-        """
+        """[N] each: the number of the round in which a decision last set tau, and when it did."""
 
     def start(self, tau: np.ndarray, loss: np.ndarray) -> None:
-        """Begin the first round, whose weights are on the device at time 0; `tau` and `loss` [N]."""
+        """Begin the first round with `tau` and `loss` [N]. Its weights are there at time 0."""
         self._present[:] = 0.0
         self._present[_TAU] = tau
         self._present[_LOSS] = loss

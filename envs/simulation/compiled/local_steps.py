@@ -1,14 +1,15 @@
 """The rounds of a training job on the device, as in envs/simulation/event_driven/job.py.
 
-    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients --> aggregation --> weights to the device
+    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients
+                   --> aggregation --> weights to the device
 
 Requests interrupt local steps, as on the nodes (runtime/training/worker.py), so local steps never
 delay requests on the device. The update waits on the uplink like any payload. The weights and the
-predictions of requests do not delay each other. The job ends with the last arrival.
+responses to requests do not delay each other. The job ends with the last arrival.
 
-The simulator's loop calls one function for each of three events. `SimState` is here the state of
-one environment (state.py), and `env.steps` that of its job, which ends at `steps.last_s`. TRAINER
-is the index of the device that trains, and also of its uplink.
+The simulator's loop calls one function for each of three events. `SimState` is the state of one
+environment (state.py), and `env.steps` that of its job, which ends at `steps.last_s`. TRAINER is
+the index of the device that trains, and also of its uplink.
 """
 
 from __future__ import annotations
@@ -63,8 +64,9 @@ def on_steps_done(sim: SimState) -> None:
 
 
 def on_aggregation(sim: SimState) -> None:
-    """Send the new weights, and stop the loop with `is_aggregated`, so that its caller sets
-    `work_s` for the next round.
+    """Send the new weights, and stop the loop with `is_aggregated`.
+
+    The loop's caller then sets `work_s` for the next round.
     """
     env = sim.env
     steps = env.steps

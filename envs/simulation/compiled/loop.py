@@ -1,8 +1,7 @@
 """The event loop of one environment, and the entry points that run it for N environments.
-compiler.py compiles the entry points.
 
-`EpisodeBatch` calls `advance_all` for each decision. In every environment, `_advance` then takes
-these steps:
+compiler.py compiles the entry points. `EpisodeBatch` calls `advance_all` for each decision. In
+every environment, `_advance` then takes these steps:
 
 1. `_decide` applies the decision to the request that was observed last.
 2. `_run` handles timers, events, arrivals and background requests in the order of their times,
@@ -14,12 +13,12 @@ Lists have a fixed size here. If one might overflow, `advance_all` returns early
 The caller grows the list, and calls it again to go on. A fork is a copy of the environments, in
 which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
 
-`SimState` is the state of one environment here, and a `Turn` has the input and output arrays of one
+`SimState` is the state of one environment, and a `Turn` has the input and output arrays of one
 decision in all environments. A hop is the connection from a `lower` node to an `upper` one. A
 `Demand` has the work and the bytes that a request needs on its way. A request is open from its
 admission until it ends. Its `place` is its index in `sim.requests`. An exit path is a decision
 together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
-Nodes are numbered tier by tier, so a downstream node `len(sim.devices)` is a device.
+Nodes are numbered tier by tier, so a node with a number below `len(sim.devices)` is a device.
 """
 
 from __future__ import annotations
@@ -285,8 +284,9 @@ def _run(sim: SimState) -> int:
 
 
 def _handle_next(sim: SimState) -> int:
-    """Advance to the next thing that is due, handle it, and return the node that must settle, or
-    NONE.
+    """Advance to the next thing that is due, and handle it.
+
+    Returns the node that must settle, or NONE.
     """
     env = sim.env
     what, at_s = _find_next(sim)

@@ -2,9 +2,9 @@
 
 Live devices use runtime/core/device/observer.py.
 
-An observation is a list of numbers, `raw`. `SimState` is here the state of one environment
-(state.py). A hop is the link from a node to one above, with what the lower node knows: `estimate`
-of the link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
+An observation is a list of numbers, `raw`. `SimState` is the state of one environment (state.py).
+A hop is the link from a node to one upstream, with what the lower node knows: `estimate` of the
+link, `queue` of the upper node, and `upstream_report`, the rest of its last report.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 
 (
     DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_RESPONSE, WAN_RESPONSE,
-    UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
-    UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE, WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN,
-    EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, WAITED, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
+    UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES,
+    UPLINK_BYTES, UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE,
+    WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN, EDGE_WAITING, CLOUD_WAITING,
+    UPLINK_OVERDUE, WAITED, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
     UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""

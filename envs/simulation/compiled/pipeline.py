@@ -75,9 +75,7 @@ def on_computed(sim: SimState, attempt: SimulatedAttempt) -> None:
 
 
 def send(sim: SimState, attempt: SimulatedAttempt) -> None:
-    """Send an attempt upstream, unless the node there is lost, or its response could not be back in
-    time.
-    """
+    """Send an attempt upstream, unless the node there is lost or could not respond on time."""
     now_s = sim.env.now_s
     hop = sim.hops[attempt.hop]
     if not hop.heartbeat.is_reachable:

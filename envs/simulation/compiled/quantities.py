@@ -56,8 +56,9 @@ class EndedQuantities:
 
     @property
     def memory_bytes(self) -> np.ndarray:
-        """Memory of the tiers that answered; without a prediction that of the device, if it has
-        computed.
+        """Memory of the tiers that answered.
+
+        Without a response, it is that of the device, if the device has computed.
         """
         of_device = self._setup.profile.memory_bytes.get("device", 0) * self._ended["has_computed"]
         return np.where(
@@ -78,6 +79,6 @@ class EndedBatch(msgspec.Struct, frozen=True, kw_only=True):
     """`cost` by term."""
     latency_s: np.ndarray
     answered: np.ndarray
-    """bool: whether there was a prediction by the deadline."""
+    """bool: whether there was a response by the deadline."""
     quantities: Any
     """All quantities of the requests; in the event-driven simulator only the CONSTRAINED ones."""

@@ -3,7 +3,7 @@
 The device updates its view of each usable route, and takes the one to which its routing rule gives
 the lowest score. A hop is the connection from a node to one above, so each hop of a device begins
 one route. The direct route leads straight to the cloud, which then takes the place of the edge.
-`SimState` is the state of one simulated environment here.
+`SimState` is the state of one simulated environment.
 """
 
 from __future__ import annotations
@@ -88,8 +88,9 @@ def note_offload(sim: SimState, attempt: SimulatedAttempt) -> None:
 def describe_load(
     sim: SimState, index: int, request: SimulatedRequest
 ) -> tuple[estimator.HopLoad, float, float]:
-    """What a request finds on a route, with the attempts that wait before it: the load, and the
-    uplink's bytes and overdue time.
+    """What a request finds on a route: the load, and the uplink's bytes and overdue time.
+
+    The attempts that wait before the request count too.
     """
     hop = sim.hops[index]
     load = estimator.expect_load(sim, hop)

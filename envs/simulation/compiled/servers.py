@@ -67,7 +67,7 @@ def on_work(sim: SimState, event: ScheduledEvent) -> None:
 
 
 def _note_arrival(sim: SimState, hop: Hop, attempt: SimulatedAttempt) -> None:
-    """Keep the acknowledgement of a Work for the next receipt, whose receiver releases the request."""
+    """Keep a Work's acknowledgement for the next receipt, whose receiver releases the request."""
     use(sim, attempt.request)
     attempt.arrived_at_s = sim.env.now_s
     attempt.next_arrival = NONE

@@ -1,5 +1,4 @@
-"""The compiled simulator: N episodes of one scenario that advance together, by one decision per
-step.
+"""The compiled simulator: N episodes of one scenario in lockstep, one decision per step.
 
 For the features that it models (envs/simulation/supported.py), it gives the same latencies as the
 event-driven simulator. A step decides the request that a device asks about next, which need not be
@@ -39,8 +38,9 @@ With D devices it has a D-th as many, but at least one for each distinct seed.
 
 
 class SimStep(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one step in N environments: all that happened between this decision and the
-    next, or the end of the episode.
+    """The result of one step in N environments.
+
+    It has all that happened between this decision and the next, or the end of the episode.
     """
 
     raw: RawState
@@ -65,7 +65,7 @@ class VectorSim:
 
     `split`: part of the data set that the inputs are drawn from.
     `decisions`: the decisions of the actions; by default the scenario's action set.
-    `expected_error`: use expected errors in place of the measured prediction to each input. This
+    `expected_error`: use expected errors in place of the measured prediction for each input. This
     reduces the variance of the rewards.
     `pool_size`: the number of device episodes that a reset draws. Later episodes combine them.
     `own_price`: the price of requests in place of the scenario's objective.
@@ -187,7 +187,7 @@ class VectorSim:
 
     @property
     def arrival_s(self) -> np.ndarray:
-        """[N] arrival times of the observed requests, which may have waited on their devices since."""
+        """[N] arrival times of the observed requests, which may have waited since then."""
         return self._batch.asked["at_s"]
 
     @property

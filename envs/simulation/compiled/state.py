@@ -7,8 +7,7 @@ first. A hop is the connection from a node to one above. Hops are numbered in th
 lower nodes, the home edge of a device first. Times are on the same virtual clock as in the
 event-driven simulator: an episode starts at `Environment.zero_s`.
 
-Start reading at `SimState`, which holds all records of one environment. Elsewhere, a simulation
-state is a scenario with its profile.
+Start reading at `SimState`, which holds all records of one environment.
 """
 
 from __future__ import annotations
@@ -119,13 +118,12 @@ class Demand:
     sent_bytes: Annotated[list[float], 2]
     work_s_per_byte: Annotated[list[float], 3]
     sent_bytes_per_byte: Annotated[list[float], 2]
-    """The changes of `work_s` and `sent_bytes` for each byte by which an image file is larger than
-    the mean.
-    """
+    """The change of `work_s` and `sent_bytes` per byte by which an image file exceeds the mean."""
     edge_path: int
     cloud_path: int
-    """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the
-    profile has no times for that.
+    """The same exit path with all offloaded stages on the edge, and in the cloud.
+
+    Each is NONE if the profile has no times for it.
     """
 
     top: int
@@ -160,12 +158,15 @@ class SimulatedRequest:
 
     place: int
     following: int
-    """The place of the next entry in this request's linked list: its device's open requests, the
-    ended ones, or the free places.
+    """The place of the next entry in this request's linked list.
+
+    That list has its device's open requests, the ended ones, or the free places.
     """
     num_users: int
-    """Reference count: the events, servers and receipts that refer to the request, plus 1 until the
-    caller has its outcome.
+    """The request's reference count.
+
+    It counts the events, servers and receipts that refer to the request, plus 1 until the caller
+    has its outcome.
     """
     number: int
     """The request's index among those of its device."""
@@ -296,8 +297,9 @@ class NodeWorkers:
     time_factor: float
     cores: int
     speedup: float
-    """A job that does not start alone takes this many times its `work_s`, because it lacks the
-    other cores.
+    """A job that does not start alone takes this many times its `work_s`.
+
+    That is because it lacks the other cores.
     """
     max_waiting: int
     jobs: RecentJobs
@@ -382,8 +384,9 @@ class ScheduledEvent:
     time_s: float
     """For work, when its response must leave. For a ping or pong, when the ping was sent."""
     was_alone: bool
-    """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent
-    the ping.
+    """For a ping or pong: whether the ping left with no unacknowledged payload on the link.
+
+    Only the payloads of its sender count.
     """
     sent_at_s: float
     first_arrival: int
@@ -594,8 +597,9 @@ class SimState(NamedTuple):
     transfers: list[list[NumberedTransfer]]
     """For each hop, the unacknowledged payloads, the oldest first."""
     size_errors: list[MutableSequence[float]]
-    """For each device, the bytes by which it has found compressed payloads to exceed
-    `Demand.expected_bytes`.
+    """For each device, by how much it has found compressed payloads to exceed their expected size.
+
+    The values are bytes above `Demand.expected_bytes`.
     """
     rates: Sequence[float]
     demands: Sequence[Demand]
@@ -608,7 +612,7 @@ class SimState(NamedTuple):
 
 
 class SimStates(NamedTuple):
-    """The fields of Simulation state for N environments.
+    """The fields of `SimState` for N environments.
 
     The fields in STATE are arrays [N, ...].
     """
@@ -644,9 +648,7 @@ class Turn(NamedTuple):
     at_s: Any
     """[N] output: the times of the observations, since the start of the episode."""
     observed: Any
-    """[N, observation.SIZE] zeros, into which the loop writes the observations of the next
-    requests.
-    """
+    """[N, observation.SIZE] zeros, into which the loop writes the next requests' observations."""
 
 
 STATE = SimStates._fields[: SimStates._fields.index("rates")]

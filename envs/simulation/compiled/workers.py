@@ -2,9 +2,9 @@
 
 Each computes one job at a time, and the earliest deadline starts first.
 
-A job is one attempt's computation on one node, as in runtime/core/queue. `SimState` is here the
-state of one simulated environment. `work_s` is the duration of a job that runs alone on several
-threads. `workers.done_at_s` is when the next running job ends.
+A job is one attempt's computation on one node, as in runtime/core/queue. `SimState` is the state of
+one simulated environment. `work_s` is the duration of a job that runs alone on several threads.
+`workers.done_at_s` is when the next running job ends.
 
 A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps
 around:

@@ -1,6 +1,4 @@
-"""N event-driven episodes that advance together, for training on scenarios that VectorSim does not
-model.
-"""
+"""N event-driven episodes in lockstep, for training on scenarios that VectorSim does not model."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
 from drlctl.runtime.core.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import ANSWERED, Decision, Outcome, TauSpec
+from drlctl.runtime.messages import ANSWERED, Decision, Observation, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 
@@ -39,12 +37,12 @@ class EventSim:
 
     Each step decides one request in each of them. When the episodes end, new ones start at once.
 
-    `expected_error`: a wrong prediction counts by its probability. `varied_share`: the share of
-    episodes with other links and loads than the scenario's. Arguments, methods and errors are those
-    of VectorSim, the compiled simulator, with these differences:
+    With `expected_error`, a wrong prediction counts by its probability. `varied_share` is the share
+    of episodes with other links and loads than the scenario's.
 
-    Every episode has its own seed, so `pool_size` has no effect. `pending_cost` is the sum of the
-    predictions.
+    Arguments, methods and errors are those of VectorSim, the compiled simulator, with two
+    differences. Every episode has its own seed, so `pool_size` has no effect. And `pending_cost` is
+    the sum of the predicted costs.
     """
 
     def __init__(
@@ -68,7 +66,7 @@ class EventSim:
         self._expected_error = expected_error
         self._constants = SimulationConstants(scenario, profile, split)
         setup = Setup(scenario, profile, self.cost_model, split, expected_error)
-        self._answers = setup.predictions
+        self._predictions = setup.predictions
         self._indices = {decision: index for index, decision in enumerate(setup.decisions)}
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
@@ -79,14 +77,15 @@ class EventSim:
 
         Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
 
-        `tau`: the rule that sets the training job's tau in these and later episodes; None:
-        decisions set it.
+        `tau` is the rule that sets the training job's tau in these and later episodes. If it is
+        None, decisions set it.
         """
         first = [int(seed) for seed in seeds]
         if len(first) != self.num_envs:
             raise ValueError(
                 f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}"
             )
+
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         self._rows = [first.index(seed) for seed in first]
         """For each environment, the first one with the same seed.
@@ -97,38 +96,31 @@ class EventSim:
         return self._start(first)
 
     def step(self, actions: np.ndarray, tau_rows: np.ndarray | None = None) -> SimStep:
-        """Decide the observed request of every environment: `actions` int [N].
+        """Decide the observed request of every environment.
 
-        `tau_rows` int [N]: indices of the training job's taus, used where a tau is due; None leaves
-        the taus as they are.
+        Args:
+            actions: int [N], the indices of the decisions.
+            tau_rows: int [N], indices of the training job's taus, which are used where a tau is
+                due. None leaves the taus as they are.
         """
         taus = self._list_due_taus(tau_rows)
         chosen = np.asarray(actions, dtype=np.int64)
         predicted = self._predictor.run(self._raw).cost[chosen, self._envs].tolist()
         for env, (request, action) in enumerate(zip(self._requests, chosen.tolist(), strict=True)):
             if request.needs_decision:
-                request_id = request.observation.request_id
-                self._actions[env][request_id] = action
-                waited_s = self.cost_model.deadline_s - request.observation.deadline_s
-                self._pending[env][request_id] = (
-                    predicted[env] + self.cost_model.objective.latency_per_s * waited_s
-                )
-                decision = self.decisions[action]
-                tau = taus[env]
-                self._episodes[env].decide(
-                    request_id, decision if tau is None else replace(decision, tau=tau)
-                )
+                self._decide(env, request.observation, action, taus[env], predicted[env])
 
         self._index += 1
         over = self._index == self.num_requests
         requests = [episode.take_next_request() for episode in self._episodes]
         ended = self._take_ended()
         loss_drop = np.array([episode.take_loss_drop() for episode in self._episodes])
-        job_reward = np.zeros(self.num_envs) - price_job(
-            self.cost_model.objective, JobProgress(loss_drop)
-        )
+        job_cost = price_job(self.cost_model.objective, JobProgress(loss_drop))
+        job_reward = np.zeros(self.num_envs) - job_cost
+
         if over:
-            raw = self._start(self._rng.integers(2**32, size=self.num_envs)[self._rows].tolist())
+            next_seeds = self._rng.integers(2**32, size=self.num_envs)[self._rows]
+            raw = self._start(next_seeds.tolist())
         else:
             raw = self._observe(requests)
 
@@ -140,6 +132,21 @@ class EventSim:
             job_reward=job_reward,
             loss_drop=loss_drop,
         )
+
+    def _decide(
+        self, env: int, observation: Observation, action: int, tau: int | None, predicted: float
+    ) -> None:
+        """Send a decision to one episode, and remember its action and its `predicted` cost."""
+        request_id = observation.request_id
+        self._actions[env][request_id] = action
+        waited_s = self.cost_model.deadline_s - observation.deadline_s
+        waiting_cost = self.cost_model.objective.latency_per_s * waited_s
+        self._pending[env][request_id] = predicted + waiting_cost
+
+        decision = self.decisions[action]
+        if tau is not None:
+            decision = replace(decision, tau=tau)
+        self._episodes[env].decide(request_id, decision)
 
     def _list_due_taus(self, rows: np.ndarray | None) -> list[int | None]:
         """[N] tau of each decision; None if no tau is due."""
@@ -173,10 +180,11 @@ class EventSim:
 
     @property
     def pending_cost(self) -> np.ndarray:
-        """[N] cost of the unfinished requests as predicted at their decisions, and of the latency
-        so far of the undecided ones.
+        """[N] the cost of the unfinished requests.
 
-        Minus this is a potential for reward shaping, because it is 0 before and after an episode.
+        A decided request counts with the cost that was predicted at its decision, and an undecided
+        one with that of its latency so far. Minus this is a potential for reward shaping, because
+        it is 0 before and after an episode.
         """
         per_s = self.cost_model.objective.latency_per_s
         pairs = zip(self._pending, self._episodes, strict=True)
@@ -205,6 +213,7 @@ class EventSim:
         return self._raw
 
     def _take_ended(self) -> EndedBatch:
+        """Collect and price the requests that have ended since the last call."""
         found = [
             (env, outcome)
             for env, episode in enumerate(self._episodes)
@@ -213,30 +222,30 @@ class EventSim:
         for env, outcome in found:
             self._pending[env].pop(outcome.request_id, None)
 
-        wrong = self._compute_errors(found).tolist()
+        outcomes = [outcome for _, outcome in found]
+        errors = self._compute_errors(found).tolist()
         quantities = [
-            OutcomeQuantities(one, probability)
-            for (_, one), probability in zip(found, wrong, strict=True)
+            OutcomeQuantities(outcome, error)
+            for outcome, error in zip(outcomes, errors, strict=True)
         ]
         prices = list(map(self._price, quantities))
-        envs = np.array([env for env, _ in found], dtype=np.int64)
-        requests = np.array([one.request_id for _, one in found], dtype=np.int64)
+        term_names = list(prices[0]) if prices else []
+        constrained = {
+            name: np.array([getattr(one, name) for one in quantities], float)
+            for name in CONSTRAINED
+        }
+
         return EndedBatch(
-            env=envs,
-            request=requests,
+            env=np.array([env for env, _ in found], dtype=np.int64),
+            request=np.array([one.request_id for one in outcomes], dtype=np.int64),
             cost=np.array([sum(terms.values()) for terms in prices], dtype=np.float64),
             terms={
                 name: np.array([terms[name] for terms in prices], dtype=np.float64)
-                for name in (prices[0] if prices else ())
+                for name in term_names
             },
-            latency_s=np.array([one.latency_s for _, one in found], dtype=np.float64),
-            answered=np.array([one.status == "ok" for _, one in found], dtype=np.bool_),
-            quantities=SimpleNamespace(
-                **{
-                    name: np.array([getattr(one, name) for one in quantities], float)
-                    for name in CONSTRAINED
-                }
-            ),
+            latency_s=np.array([one.latency_s for one in outcomes], dtype=np.float64),
+            answered=np.array([one.status == "ok" for one in outcomes], dtype=np.bool_),
+            quantities=SimpleNamespace(**constrained),
         )
 
     def _compute_errors(self, found: Sequence[tuple[int, Outcome]]) -> np.ndarray:
@@ -245,20 +254,19 @@ class EventSim:
         Reused predictions have no expected error, because the decision that computed them is
         unknown. Nor has a fallback that is not among `Setup.decisions`.
         """
-        wrong = np.array([float(one.correct is False) for _, one in found])
-        computed = [n for n, (_, one) in enumerate(found) if self._has_expected_error(one)]
-        if self._expected_error and computed:
-            actions = np.array([self._find_action(*found[n]) for n in computed])
-            examples = np.array(
-                [
-                    self._episodes[env].requests.example[one.request_id]
-                    for env, one in (found[n] for n in computed)
-                ]
-            )
-            wrong[computed] = self._answers.get_errors(
-                self._answers.find_exit_paths(actions, examples), examples
-            )
-        return wrong
+        errors = np.array([float(one.correct is False) for _, one in found])
+        rows = [row for row, (_, one) in enumerate(found) if self._has_expected_error(one)]
+        if not self._expected_error or not rows:
+            return errors
+
+        computed = [found[row] for row in rows]
+        actions = np.array([self._find_action(env, one) for env, one in computed])
+        examples = np.array(
+            [self._episodes[env].requests.example[one.request_id] for env, one in computed]
+        )
+        exit_paths = self._predictions.find_exit_paths(actions, examples)
+        errors[rows] = self._predictions.get_errors(exit_paths, examples)
+        return errors
 
     def _has_expected_error(self, outcome: Outcome) -> bool:
         if outcome.status not in ANSWERED or outcome.reused != "no":

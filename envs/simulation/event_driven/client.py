@@ -23,7 +23,7 @@ class DeviceClient:
         seed: int,
         index: int,
     ) -> None:
-        """`index`: index of the device."""
+        """`index` is the number of the device, from 0."""
         assert isinstance(device.machine, DeviceMachine)
         self.device = device
         self.machine = device.machine
@@ -51,21 +51,22 @@ class DeviceClient:
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
         self.inputs[request_id].decision = decision
-        prediction = Decided(request_id=request_id, decision=decision)
+        decided = Decided(request_id=request_id, decision=decision)
         at_s = self._clock.now_s + self._constants.profile.overheads.base_s
-        self._clock.at(at_s, self.device.receive, "down", b"client", prediction)
+        self._clock.at(at_s, self.device.receive, "down", b"client", decided)
 
     def cancel(self, request_id: int) -> None:
         """Withdraw a request, which then gets no outcome."""
         self.device.receive("down", b"client", Cancel(request_id=request_id))
 
     def _submit(self, request_id: int) -> None:
-        scenario = self._constants.scenario
         example = int(self.requests.example[request_id])
-        own_image = -1 - request_id - self.first_id  # unique among the requests of all devices
-        self.inputs[request_id] = SimulatedInput(
-            example, own_image if self.requests.perturbed[request_id] else example
-        )
+        image = example
+        if self.requests.perturbed[request_id]:
+            image = -1 - request_id - self.first_id  # unique among the requests of all devices
+        self.inputs[request_id] = SimulatedInput(example, image)
+
+        scenario = self._constants.scenario
         workload = scenario.workload
         submit = Submit(
             request_id=request_id,
@@ -75,7 +76,6 @@ class DeviceClient:
             stream=workload.inputs.stream,
             with_output=not self._constants.profile.classes,
         )
-        payload = self._constants.payloads.make(
-            self.inputs[request_id], next(iter(self._constants.profile.variants)), 0
-        )
+        first_variant = next(iter(self._constants.profile.variants))
+        payload = self._constants.payloads.make(self.inputs[request_id], first_variant, cut=0)
         self.device.receive("down", b"client", submit, payload)

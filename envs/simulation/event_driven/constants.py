@@ -32,23 +32,26 @@ class SimulationConstants:
     def __init__(
         self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None
     ) -> None:
-        """`examples`: the split's images; None loads them if the simulation needs them."""
+        """`examples` are the split's images. If None, they are loaded when they are needed."""
         self.scenario = scenario
         self.profile = profile
         self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-        self.examples = (
-            load_images(scenario, self.num_examples, split, examples)
-            if needs_images(scenario)
-            else None
-        )
-        spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
-        self.manifests = build_tier_manifests(profile, split, spec)
+
+        self.examples: Examples | None = None
+        input_spec = None
+        labels = None
+        if needs_images(scenario):
+            self.examples = load_images(scenario, self.num_examples, split, examples)
+            input_spec = make_tensor_spec(self.examples.images[0])
+            labels = self.examples.labels
+
+        self.manifests = build_tier_manifests(profile, split, input_spec)
         self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
-        labels = self.examples.labels if self.examples is not None else None
         self.predictions = KnownPredictions(
             profile, split, labels, has_margins=scenario.lossy.agreement is not None
         )
+
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
         self._set_nodes(draw_episode_scenario(scenario, profile, 0))
@@ -85,10 +88,16 @@ class SimulationConstants:
 
         Nodes with the same tier and speedup share one object, and so its cache of run costs.
         """
-        key = node.tier, self.profile.find_cores(self.topology, node.tier, node.name).speedup
+        speedup = self.profile.find_cores(self.topology, node.tier, node.name).speedup
+        key = node.tier, speedup
         if key not in self._workers:
             self._workers[key] = Worker(
-                self.profile, node.tier, self.split, self.payloads, self.predictions, key[1]
+                self.profile,
+                node.tier,
+                self.split,
+                self.payloads,
+                self.predictions,
+                speedup=speedup,
             )
         return self._workers[key]
 
@@ -124,24 +133,23 @@ class SimulationConstants:
 
 
 def needs_images(scenario: Scenario) -> bool:
-    """Whether the simulation depends on the contents of images, because of a frame filter or a
-    cache for similar inputs.
-    """
+    """Whether a frame filter or a cache for similar inputs needs the contents of images."""
     topology = scenario.topology
-    similar = any(
+    caches_similar = any(
         config.cache is not None and config.cache.max_distance is not None
         for config in map(topology.tier, TIERS)
     )
-    return similar or (topology.device.filter is not None and scenario.workload.inputs.stream != "")
+    filters_frames = topology.device.filter is not None and scenario.workload.inputs.stream != ""
+    return caches_similar or filters_frames
 
 
 def load_images(
     scenario: Scenario, num_examples: int, split: str, examples: Examples | None
 ) -> Examples:
-    """The images of the split: `examples`, or those of the built model, which is built if the cache
-    does not have it.
+    """Return the images of the split: `examples`, or else those of the model.
 
-    Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.
+    The model is built if the cache does not have it. Raises InvalidProfile unless there are
+    `num_examples` images, the number of examples in the profile.
     """
     if examples is None:
         examples = load_sample(ensure_model(scenario.model), split)

@@ -58,7 +58,7 @@ class EventEpisode:
     def __init__(
         self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None
     ) -> None:
-        """`tau`: the rule that sets the training job's tau; None: decisions set it."""
+        """`tau` is the rule that sets the training job's tau. If None, decisions set it."""
         self._constants = constants
         self._clock = Clock()
         self.nodes = build_simulated_nodes(constants, self._clock, seed)
@@ -109,14 +109,10 @@ class EventEpisode:
 
     def take_next_observation(self) -> Observation | None:
         """Like `take_next_request`, but skips the requests that need no decision."""
-        return next(
-            (
-                request.observation
-                for request in iter(self.take_next_request, None)
-                if request.needs_decision
-            ),
-            None,
-        )
+        for request in iter(self.take_next_request, None):
+            if request.needs_decision:
+                return request.observation
+        return None
 
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
@@ -125,14 +121,15 @@ class EventEpisode:
 
     def abandon(self, request_id: int) -> None:
         """End a request for which there will be no decision, as if the device had refused it."""
-        scenario = self._constants.scenario
-        message = "there was no decision for this request"
-        limit_s = scenario.workload.deadline_s
         client = self._find_client(request_id)
         client.cancel(request_id - client.first_id)
-        self._finish(
-            Outcome(request_id=request_id, status="overload", message=message, deadline_s=limit_s)
+        refusal = Outcome(
+            request_id=request_id,
+            status="overload",
+            message="there was no decision for this request",
+            deadline_s=self._constants.scenario.workload.deadline_s,
         )
+        self._finish(refusal)
 
     def sum_waited_s(self) -> float:
         """How long the undecided requests have waited on their devices so far, in total."""
@@ -176,21 +173,19 @@ class EventEpisode:
             node.links.restart(
                 RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, downstream=b"")
             )
-            self._clock.at(
-                start_s,
-                node.begin,
-                self._constants.profile.memory_bytes.get(node.machine.node.spec.tier, 0),
-            )
+            tier = node.machine.node.spec.tier
+            memory_bytes = self._constants.profile.memory_bytes.get(tier, 0)
+            self._clock.at(start_s, node.begin, memory_bytes)
         return zero_s
 
     def _schedule(self, seed: int) -> None:
         """Schedule the requests of all clients and the background load."""
         for client in self.clients:
             client.plan(self._zero_s)
-        config = self._constants.scenario.background
-        for index, at_s in enumerate(
-            draw_background(config, seed, float(self.clients[0].requests.arrival_s[-1])).tolist()
-        ):
+
+        last_arrival_s = float(self.clients[0].requests.arrival_s[-1])
+        arrivals_s = draw_background(self._constants.scenario.background, seed, last_arrival_s)
+        for index, at_s in enumerate(arrivals_s.tolist()):
             self._clock.at(self._zero_s + at_s, self._send_background, index)
 
     def _begin_job(self, job: TrainingJob, seed: int, tau: TauSpec | None) -> SimulatedJob:
@@ -207,10 +202,17 @@ class EventEpisode:
             topology.telemetry_period_s,
         )
         downlink.restart(seed, self._zero_s)
-        last_s = self._zero_s + float(self.requests.arrival_s[-1])
-        others = OtherClients(topology, job.num_clients, seed, self._zero_s)
+
         simulated = SimulatedJob(
-            job, tau, self._clock, client.device, uplink, downlink, others, self._zero_s, last_s
+            job,
+            tau,
+            self._clock,
+            client.device,
+            uplink=uplink,
+            downlink=downlink,
+            others=OtherClients(topology, job.num_clients, seed, self._zero_s),
+            start_s=self._zero_s,
+            last_s=self._zero_s + float(self.requests.arrival_s[-1]),
         )
         client.machine.observer.job = simulated
         client.device.interrupt = simulated.interrupt
@@ -222,15 +224,15 @@ class EventEpisode:
         constants = self._constants
         decision = self._constants.background
         work = make_background_work(constants.scenario.background, decision, index)
-        simulated_input = SimulatedInput(
-            index % constants.num_examples, index % constants.num_examples, decision
-        )
+        example = index % constants.num_examples
+        simulated_input = SimulatedInput(example=example, image=example, decision=decision)
         payload = constants.payloads.make(simulated_input, decision.variant, 0, as_tensors=True)
         self._first_edge.receive("down", BACKGROUND_PEER, work, payload)
 
     # ------------------------------------------------------------ messages from the devices
 
     def _receive(self, client: DeviceClient, send: Send) -> None:
+        """Handle a message from a device to its client."""
         message = send.message
         # Each device counts its requests from 0, so convert to the episode's ids.
         if client.first_id and isinstance(message, Observation | Outcome):
@@ -252,16 +254,11 @@ class EventEpisode:
                 pass  # EpisodeStarted
 
     def _finish_undecided(self, outcome: Outcome) -> None:
-        """Process the outcome of a request that the device answered, refused or dropped without a
-        decision.
-        """
+        """End a request that the device answered, refused or dropped without a decision."""
         observation = self._observe(outcome.request_id)
         self._arrived.append(ArrivedRequest(observation=observation, needs_decision=False))
-        self._clock.at(
-            self._clock.now_s + self._constants.profile.overheads.base_s,
-            self._finish,
-            self._add_overhead(outcome),
-        )
+        at_s = self._clock.now_s + self._constants.profile.overheads.base_s
+        self._clock.at(at_s, self._finish, self._add_overhead(outcome))
 
     def _add_overhead(self, outcome: Outcome) -> Outcome:
         base_s = self._constants.profile.overheads.base_s
@@ -273,9 +270,8 @@ class EventEpisode:
         """The observation of a request that needs no decision."""
         now_s = self._clock.now_s
         scenario = self._constants.scenario
-        expires_at_s = (
-            self._zero_s + float(self.requests.arrival_s[request_id]) + scenario.workload.deadline_s
-        )
+        arrival_s = self._zero_s + float(self.requests.arrival_s[request_id])
+        expires_at_s = arrival_s + scenario.workload.deadline_s
         client = self._find_client(request_id)
         device = client.machine
         hosted = device.node.models.find(scenario.model)
@@ -295,27 +291,31 @@ class EventEpisode:
         return device.observer.observe(request, now_s)[1]
 
     def _finish(self, outcome: Outcome) -> None:
-        """Store an outcome with the correctness of the prediction, and the profile's leakage and
-        energy.
-        """
+        """Store an outcome, with its correctness and the profile's leakage and energy."""
         client = self._find_client(outcome.request_id)
         simulated_input = client.inputs[outcome.request_id - client.first_id]
-        profile = self._constants.profile
-        leakage = profile.find_leakage(outcome)
-        joules = outcome.energy_joules
-        if (
-            outcome.decision is not None
-            and (info := profile.variants[outcome.decision.variant]).has_energy
-        ):
-            joules = info.joules(
-                outcome.decision.cuts,
-                profile.exit_ends[outcome.decision.exit if outcome.exit is None else outcome.exit],
-            )
-
         label = self._constants.predictions.label(simulated_input.example)
-        right = outcome.prediction == label if outcome.prediction is not None else None
-        named = outcome.prediction if profile.classes else None
-        self._ended.append(
-            replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules)
+        profile = self._constants.profile
+
+        completed = replace(
+            outcome,
+            prediction=outcome.prediction if profile.classes else None,
+            correct=None if outcome.prediction is None else outcome.prediction == label,
+            leakage=profile.find_leakage(outcome),
+            energy_joules=self._find_joules(outcome),
         )
+        self._ended.append(completed)
         self.num_ended += 1
+
+    def _find_joules(self, outcome: Outcome) -> float:
+        """The request's energy from the profile if that has it, or else as the device reported."""
+        decision = outcome.decision
+        if decision is None:
+            return outcome.energy_joules
+        profile = self._constants.profile
+        info = profile.variants[decision.variant]
+        if not info.has_energy:
+            return outcome.energy_joules
+
+        exit = decision.exit if outcome.exit is None else outcome.exit
+        return info.joules(decision.cuts, profile.exit_ends[exit])

@@ -39,13 +39,17 @@ class SimulatedInspector:
         end_s = started_at_s + job.slowdown * self._estimate_s(job, payload)
         needs_image = job.sketcher is not None or job.thumbnail_side
         image = self._make_image(payload.simulated_input) if needs_image else None
+
         fingerprint = None
         if job.digest:
+            sketch = None
             if job.sketcher is not None and image is not None:
                 sketch = job.sketcher.sketch([image])
-            else:
-                sketch = None
             fingerprint = Fingerprint(digest=_hash_payload(payload), sketch=sketch)
+
+        thumbnail = None
+        if job.thumbnail_side and image is not None:
+            thumbnail = make_thumbnail(image, job.thumbnail_side)
 
         return Inspected(
             request_id=job.request_id,
@@ -54,9 +58,7 @@ class SimulatedInspector:
             finished_at_s=end_s,
             at_s=end_s,
             fingerprint=fingerprint,
-            thumbnail=make_thumbnail(image, job.thumbnail_side)
-            if job.thumbnail_side and image is not None
-            else None,
+            thumbnail=thumbnail,
         )
 
     def _make_image(self, simulated_input: SimulatedInput) -> np.ndarray:
@@ -68,22 +70,24 @@ class SimulatedInspector:
         # `image` is the example's index, or for a perturbed image -1 minus the request's index.
         if simulated_input.image >= 0:
             return image
-        return perturb_image(
-            self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.image, image
-        )
+        request_index = -1 - simulated_input.image
+        inputs = self._constants.scenario.workload.inputs
+        return perturb_image(inputs, self._seed, request_index, image)
 
     def _estimate_s(self, job: Inspect, payload: SimulatedPayload) -> float:
-        """The profiled duration: on the device by type of inspection, on edge and cloud by payload
-        size.
+        """The profiled duration of an inspection.
 
+        On the device it depends on the type of inspection, and on a server on the payload's size.
         Profiles have no durations for the cloud, so those of the edge are used.
         """
         profile = self._constants.profile
         if self._tier != "device":
-            return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * (
-                sum(len(frame) for frame in payload.frames) + HEADER_BYTES
-            )
-        return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0)
+            num_bytes = sum(len(frame) for frame in payload.frames) + HEADER_BYTES
+            return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * num_bytes
+
+        lookup_s = profile.lookup_s if job.digest else 0.0
+        thumbnail_s = profile.thumbnail_s if job.thumbnail_side > 0 else 0.0
+        return lookup_s + thumbnail_s
 
 
 def _hash_payload(payload: SimulatedPayload) -> bytes:
@@ -91,8 +95,6 @@ def _hash_payload(payload: SimulatedPayload) -> bytes:
 
     Raw inputs are the same for every variant.
     """
-    content = (
-        f"{payload.simulated_input.image} {payload.variant if payload.cut else ''} {payload.cut}"
-        f" {payload.codec}"
-    )
+    variant = payload.variant if payload.cut else ""
+    content = f"{payload.simulated_input.image} {variant} {payload.cut} {payload.codec}"
     return hashlib.blake2b(content.encode(), digest_size=DIGEST_BYTES).digest()

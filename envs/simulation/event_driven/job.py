@@ -1,6 +1,7 @@
 """The rounds of a training job beside the requests of one device, as events.
 
-    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients --> aggregation --> weights to the device
+    weights arrive --> tau local steps --> update on the uplink --> wait for the other clients
+                   --> aggregation --> weights to the device
 
 The rules are those of the compiled simulator (envs/simulation/compiled/local_steps.py).
 """
@@ -37,6 +38,7 @@ class SimulatedJob:
         tau: TauSpec | None,
         clock: Clock,
         device: VirtualNode,
+        *,
         uplink: EmulatedLink,
         downlink: EmulatedLink,
         others: OtherClients,
@@ -45,7 +47,8 @@ class SimulatedJob:
     ) -> None:
         """The job runs from `start_s` to `last_s`.
 
-        `tau`: the rule that sets tau; None: decisions set it. `downlink`: a link for the job alone.
+        `tau` is the rule that sets tau. If it is None, decisions set it. `downlink` is a link for
+        the job alone.
         """
         self.rounds = JobRounds(job, 1, tau)
         self._job = job
@@ -60,8 +63,10 @@ class SimulatedJob:
         self._start_s = start_s
         self._last_s = last_s
         self._view = ClientJobView()
-        # End of the device's work for requests; last or next start of local steps.
-        self._busy_s = self._resumes_s = 0.0
+        self._busy_s = 0.0
+        """When the device's work for requests ends."""
+        self._resumes_s = 0.0
+        """The last or the next start of local steps."""
         self._left_s = 0.0
         """Duration of the local steps that were left at `_resumes_s`."""
         self._turn = 0
@@ -87,7 +92,7 @@ class SimulatedJob:
     def _begin(self, drift: float) -> None:
         """Begin a round, whose weights have arrived.
 
-        `drift`: client drift of the previous round.
+        `drift` is the client drift of the previous round.
         """
         now_s = self._clock.now_s
         rounds = self.rounds
@@ -96,6 +101,7 @@ class SimulatedJob:
         loss = float(rounds.loss[0])
         message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift)
         self._view.begin(message, now_s)
+
         self._left_s = float(rounds.compute_work_s(_ALONE)[0])
         self._others_at_s = self._others.compute_last_arrival_s(
             rounds.up_bytes, now_s + self._left_s
@@ -104,6 +110,7 @@ class SimulatedJob:
             self._resume(max(self._busy_s, now_s))
 
     def _resume(self, at_s: float) -> None:
+        """Continue the local steps at `at_s`, and schedule their end."""
         self._resumes_s = at_s
         self._turn += 1
         self._clock.at(at_s + self._left_s, self._send, self._turn)
@@ -117,30 +124,26 @@ class SimulatedJob:
 
         self._left_s = 0.0
         self._view.advance(number, int(self.rounds.tau_now[0]))
-        self._sent_as = transfer_id = TRANSFER_BASE + number
+        transfer_id = TRANSFER_BASE + number
+        self._sent_as = transfer_id
         num_bytes = round(self.rounds.up_bytes)
         self._connection.expect_ack(transfer_id, num_bytes, now_s)
         landed_s = self._uplink.send_payload(transfer_id, num_bytes, now_s)
+
         acknowledged_s = landed_s + self._uplink.line.delay_s
-        self._clock.at(
-            acknowledged_s,
-            self._device.receive,
-            "up",
-            self._connection.name,
-            Ack(request_id=transfer_id),
-        )
+        ack = Ack(request_id=transfer_id)
+        self._clock.at(acknowledged_s, self._device.receive, "up", self._connection.name, ack)
         self._clock.at(max(landed_s, self._others_at_s) + self._job.aggregation_s, self._aggregate)
 
     def _aggregate(self) -> None:
+        """End the round, and send the new weights to the device."""
         now_s = self._clock.now_s
         if now_s > self._last_s:
             return
+
         drift = self.rounds.aggregate(_ALONE, np.array([now_s - self._start_s]))
-        self._clock.at(
-            self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s),
-            self._begin,
-            float(drift[0]),
-        )
+        landed_s = self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s)
+        self._clock.at(landed_s, self._begin, float(drift[0]))
 
     # --------------------------------------------------------- called by the device's state machine
 
@@ -158,9 +161,6 @@ class SimulatedJob:
             done = math.floor(tau - self._compute_remaining_s(at_s) / self._job.step_s + _ROUNDING)
             self._view.advance(number, max(0, done))
 
-        return self._view.view(
-            at_s,
-            self._connection.unacknowledged_bytes(self._sent_as)
-            if self._sent_as is not None
-            else 0,
-        )
+        if self._sent_as is None:
+            return self._view.view(at_s, 0)
+        return self._view.view(at_s, self._connection.unacknowledged_bytes(self._sent_as))

@@ -93,8 +93,9 @@ class VirtualNode(ABC):
 
 
 class SimulatedNode(VirtualNode):
-    """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in
-    real time.
+    """Executes a state machine's instructions in virtual time.
+
+    runtime/node/process.py does the same in real time.
     """
 
     def __init__(
@@ -108,14 +109,13 @@ class SimulatedNode(VirtualNode):
         super().__init__(clock, machine)
         self.links = links
         self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
-        """Target and peer of a Send -> the node that receives it, and the source and peer that it
-        sees.
-        """
+        """Target and peer of a Send -> the receiving node, and the source and peer that it sees."""
         self.client: Callable[[Send], None] | None = None
         """Receives a device's messages to its client."""
         self.interrupt: Callable[[float], None] | None = None
-        """Called whenever a run starts or is cancelled, with the end of the last one, to pause a
-        training job.
+        """Pauses a training job.
+
+        It is called whenever a run starts or is cancelled, with the end of the last run.
         """
         self.first_step = 0
         """Where it starts in the profile's speed trace."""
@@ -138,7 +138,7 @@ class SimulatedNode(VirtualNode):
         """
         if isinstance(event, Received):
             self.links.note_message(event)
-            # A failover may have changed the cuts.
+            # A failover may have changed the partition points.
             if isinstance(event.message, Work) and isinstance(event.payload, SimulatedPayload):
                 event.payload.simulated_input.decision = event.message.decision
         elif isinstance(event, Tick):
@@ -174,6 +174,7 @@ class SimulatedNode(VirtualNode):
                 )
 
     def _compute(self, done: Computed | ComputedBatch) -> None:
+        """Keep a worker busy until its result `done` is due."""
         worker = done.worker if isinstance(done, Computed) else done.rows[0].worker
         self._running[worker] = done
         if self.interrupt is not None:
@@ -181,21 +182,19 @@ class SimulatedNode(VirtualNode):
         self._clock.at(done.at_s, self._finish, worker, done)
 
     def _finish(self, worker: int, done: Computed | ComputedBatch) -> None:
+        """Pass a result to the state machine, unless a cancellation has replaced it."""
         if self._running.get(worker) is done:
             self.handle(self._running.pop(worker))
 
     def _cancel(self, worker: int) -> None:
+        """End a worker's job now, with an error for each of its requests."""
         done = self._running[worker]
         now_s = self._clock.now_s
         rows = (done,) if isinstance(done, Computed) else done.rows
-        self._compute(
-            ComputedBatch(
-                rows=tuple(
-                    replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows
-                ),
-                at_s=now_s,
-            )
+        cancelled = tuple(
+            replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows
         )
+        self._compute(ComputedBatch(rows=cancelled, at_s=now_s))
 
     def _deliver(self, send: Send) -> None:
         receiver = self.receivers.get((send.target, send.peer))

@@ -4,7 +4,7 @@ State machines only use a payload's specs, codec and size.
 
 If a model's examples are image files, a request that is sent before its first stage travels as its
 original file, whose size differs from request to request. A codec for images encodes the image
-anew. That payload, like the rest, has one size for each cut and codec.
+anew. That payload, like the rest, has one size for each partition point and codec.
 """
 
 from __future__ import annotations
@@ -27,15 +27,17 @@ class SimulatedInput:
     example: int
     """Index in the split."""
     image: int
-    """Equal for equal images: `example`, or a negative number of its own if the workload has
-    altered the image, as by noise.
+    """An id that is equal for equal images.
+
+    It is `example`, or a negative number of its own if the workload has altered the image, as by
+    noise.
     """
     decision: Decision | None = None
     """None before the decision."""
 
 
 class SimulatedPayload(Payload, frozen=True, kw_only=True):
-    """The tensors of one request at one cut."""
+    """The tensors of one request at one partition point."""
 
     simulated_input: SimulatedInput
     variant: str
@@ -65,7 +67,7 @@ class SimulatedPayloads:
     ) -> SimulatedPayload:
         """The payload of a request at `cut`.
 
-        `as_tensors`: the decoded image in place of its file.
+        With `as_tensors`, it is the decoded image in place of its file.
         """
         if self._is_file(cut, codec) and not as_tensors:
             size = self._file_bytes[simulated_input.example]

@@ -34,7 +34,7 @@ class EventSystem:
         split: str = "validation",
         examples: Examples | None = None,
     ) -> None:
-        """`examples`: the split's images; None loads them if the simulation needs them."""
+        """`examples` are the split's images. If None, they are loaded when they are needed."""
         self.scenario = scenario
         self.profile = profile
         self.cost_model = build_cost_model(profile, scenario, split=split)
@@ -45,7 +45,7 @@ class EventSystem:
     def reset(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
         """Start an episode with empty queues.
 
-        `tau`: the rule that sets the training job's tau; None: decisions set it.
+        `tau` is the rule that sets the training job's tau. If it is None, decisions set it.
         """
         self._episode = EventEpisode(self._constants, seed, tau)
         return self._advance(self._episode)
@@ -78,8 +78,8 @@ class EventSystem:
 
         Returns the outcomes in the order in which requests ended.
 
-        Requests without a decision end as if the device had refused them. `tau`: the rule that sets
-        the training job's tau.
+        Requests without a decision end as if the device had refused them. `tau` is the rule that
+        sets the training job's tau.
         """
         valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
         episode = EventEpisode(self._constants, seed, tau)

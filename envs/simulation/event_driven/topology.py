@@ -1,6 +1,4 @@
-"""The simulated nodes of a topology, built and connected like the processes of
-runtime/node/launch.py.
-"""
+"""Builds and connects simulated nodes, as runtime/node/launch.py does with processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Simulated workers: durations from the profile, and exits and answers as measured on each example.
+"""Simulated workers, which take durations, exits and predictions from the profile.
 
 A run is a node's instruction to compute one segment of one request. `run.early` has the early exits
 at which the request may stop.
@@ -43,7 +43,7 @@ class KnownPredictions:
     One class has a logit so high that the prediction is certain.
 
     A profile has the correctness of each prediction, but not its class. A correct prediction is the
-    example's label, and a wrong one is the next class. That is enough, because answers are only
+    example's label, and a wrong one is the next class. That is enough, because predictions are only
     compared with labels. Without classes, a prediction is a number: twice the index of the example,
     and one more if it is wrong.
     """
@@ -51,13 +51,15 @@ class KnownPredictions:
     def __init__(
         self, profile: Profile, split: str, labels: np.ndarray | None, *, has_margins: bool = False
     ) -> None:
-        """`labels`: labels of the split's examples.
+        """Prepare the logits.
 
-        The result is None if no prediction is reused for another example.
-        Then every label is 0.
-
-        `has_margins`: whether the logits of a cascade's possible first steps have their measured
-        margins.
+        Args:
+            profile: Has the correctness of each prediction.
+            split: The split of the examples.
+            labels: The labels of the split's examples. It may be None if no prediction is reused
+                for another example. Then every label is 0.
+            has_margins: Whether the logits of a cascade's possible first steps have their measured
+                margins.
         """
         self._has_margins = has_margins
         self._profile = profile
@@ -69,12 +71,13 @@ class KnownPredictions:
             predictions = np.arange(2 * num_examples, dtype=np.float32)[:, None]
             self._labels = 2 * np.arange(num_examples)
 
-        self._answers = [pack([row]) for row in predictions[:, None]]
-        self._right: dict[tuple[Decision, int], list[bool]] = {}
+        self._packed = [pack([row]) for row in predictions[:, None]]
+        """The logits of each possible prediction."""
+        self._is_correct: dict[tuple[Decision, int], list[bool]] = {}
         self._read: dict[tuple[int, int], tuple[Payload, ExitPrediction | None]] = {}
 
     def label(self, example: int) -> int:
-        """The right class, or the number of the correct prediction."""
+        """The correct class, or the number of the correct prediction."""
         if self._labels is None:
             return 0
         return int(self._labels[example])
@@ -82,23 +85,20 @@ class KnownPredictions:
     def get_logits(self, decision: Decision, exit: int, example: int) -> Payload:
         """The logits of an exit for an example with this decision."""
         key = decision, exit
-        if key not in self._right:
-            self._right[key] = (
-                find_correct_predictions(self._profile, decision, exit, self._split)
-                .astype(bool)
-                .tolist()
-            )
-        wrong = not self._right[key][example]
-        prediction = (self.label(example) + wrong) % len(self._answers)
+        if key not in self._is_correct:
+            correct = find_correct_predictions(self._profile, decision, exit, self._split)
+            self._is_correct[key] = correct.astype(bool).tolist()
 
-        checks = (
-            self._profile.variants[decision.variant].checks.get(self._split)
-            if self._has_margins
-            else None
-        )
+        label = self.label(example)
+        prediction = label if self._is_correct[key][example] else label + 1
+        prediction %= len(self._packed)
+        if not self._has_margins:
+            return self._packed[prediction]
+
+        checks = self._profile.variants[decision.variant].checks.get(self._split)
         if not checks or not checks[exit]:
-            return self._answers[prediction]
-        logits = np.zeros((1, len(self._answers)), np.float32)
+            return self._packed[prediction]
+        logits = np.zeros((1, len(self._packed)), np.float32)
         logits[0, prediction] = abs(checks[exit][example])
         return pack([logits])
 
@@ -120,7 +120,7 @@ class KnownPredictions:
 class Worker:
     """The workers of one tier.
 
-    `speedup`: how many times as long a run takes if it is not alone, and so has only one thread.
+    A run takes `speedup` times as long if it is not alone, and so has only one thread.
     """
 
     def __init__(
@@ -130,13 +130,14 @@ class Worker:
         split: str,
         payloads: SimulatedPayloads,
         predictions: KnownPredictions,
+        *,
         speedup: float,
     ) -> None:
         self._speedup = speedup
         self._profile = profile
         self._tier = tier
         self._payloads = payloads
-        self._answers = predictions
+        self._predictions = predictions
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
         self._exit_by_example = {
             name: [int(exit) for exit in digits] for name, digits in taken.items()
@@ -150,16 +151,16 @@ class Worker:
         return factor * run.slowdown * (1.0 if run.is_alone else self._speedup)
 
     def compute(self, run: Run, started_at_s: float, first_step: int) -> Computed:
-        """The result of a run that starts at `started_at_s`, on a node that replays the speed trace
-        from `first_step` on.
+        """The result of a run that starts at `started_at_s`.
+
+        The node replays the profile's speed trace from `first_step` on.
         """
         cost = self._get_cost(run)
-        codec_s = cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
-        slower = self._find_slowdown(run, started_at_s, first_step)
-        end_s = started_at_s + slower * cost.stages_s + slower * codec_s
-        return self._make_result(
-            run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop)
-        )
+        slowdown = self._find_slowdown(run, started_at_s, first_step)
+        codec_s = slowdown * self._sum_codec_s(run, cost)
+        end_s = started_at_s + slowdown * cost.stages_s + codec_s
+        batch = 1 if run.start < run.stop else 0
+        return self._make_result(run, cost, started_at_s, end_s, codec_s=codec_s, batch=batch)
 
     def compute_batch(self, job: RunBatch, started_at_s: float, first_step: int) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
@@ -168,26 +169,33 @@ class Worker:
         rows.
         """
         costs = [self._get_cost(row) for row in job.rows]
-        codec_s = sum(
-            cost.codec_s + self._payloads.estimate_decode_s(row.payload, self._tier)
-            for row, cost in zip(job.rows, costs, strict=True)
-        )
-        slower = self._find_slowdown(job.rows[0], started_at_s, first_step)
-        codec_s *= slower
-        end_s = (
-            started_at_s
-            + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows))
-            + codec_s
-        )
+        runs = list(zip(job.rows, costs, strict=True))
+        slowdown = self._find_slowdown(job.rows[0], started_at_s, first_step)
+        codec_s = slowdown * sum(self._sum_codec_s(run, cost) for run, cost in runs)
+        stages_s = estimate_batch_s(slowdown * costs[0].stages_s, job.fixed_fraction, len(runs))
+        end_s = started_at_s + stages_s + codec_s
+
         rows = tuple(
-            self._make_result(row, cost, started_at_s, end_s, codec_s, len(job.rows))
-            for row, cost in zip(job.rows, costs, strict=True)
+            self._make_result(run, cost, started_at_s, end_s, codec_s=codec_s, batch=len(runs))
+            for run, cost in runs
         )
         return ComputedBatch(rows=rows, at_s=end_s)
 
+    def _sum_codec_s(self, run: Run, cost: RunCost) -> float:
+        """The time of a run's codecs and of decoding its image file, without slowdown."""
+        return cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
+
     def _make_result(
-        self, run: Run, cost: RunCost, started_at_s: float, end_s: float, codec_s: float, batch: int
+        self,
+        run: Run,
+        cost: RunCost,
+        started_at_s: float,
+        end_s: float,
+        *,
+        codec_s: float,
+        batch: int,
     ) -> Computed:
+        """The event that ends a run: with logits if it has an exit, or else tensors to send on."""
         assert isinstance(run.payload, SimulatedPayload), (
             "the worker got a payload that is not simulated"
         )
@@ -202,7 +210,7 @@ class Worker:
                 decision = Decision(
                     model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit
                 )
-            result = self._answers.get_logits(decision, cost.exit, simulated_input.example)
+            result = self._predictions.get_logits(decision, cost.exit, simulated_input.example)
 
         return Computed(
             request_id=run.request_id,
@@ -225,13 +233,12 @@ class Worker:
         assert isinstance(payload, SimulatedPayload), (
             "the worker got a payload that is not simulated"
         )
-        leaves = (
-            self._exit_by_example[run.variant][payload.simulated_input.example]
-            if run.early
-            else None
-        )
-        if leaves not in run.early:
-            leaves = None
+
+        leaves = None  # the early exit at which the request leaves in this run
+        if run.early:
+            measured_exit = self._exit_by_example[run.variant][payload.simulated_input.example]
+            if measured_exit in run.early:
+                leaves = measured_exit
 
         key = (
             run.variant,
@@ -248,9 +255,7 @@ class Worker:
         return self._cached[key]
 
     def _compute_cost(self, run: Run, codec: str, leaves: int | None) -> RunCost:
-        """Add the times of decoding, stages, heads and encoding up to the exit at which the request
-        leaves.
-        """
+        """Add up the times of decoding, stages, heads and encoding, up to the request's exit."""
         info = self._profile.variants[run.variant]
         tier = self._tier
         profile = self._profile
@@ -264,9 +269,8 @@ class Worker:
         if exit is None and run.codec != IDENTITY:
             codec_s += info.codecs[run.codec].encode_s[tier][run.stop]
 
-        stages_s = info.compute_s(tier, run.start, stop) + sum(
-            info.head_s[tier][head] for head in heads
-        )
+        heads_s = sum(info.head_s[tier][head] for head in heads)
+        stages_s = info.compute_s(tier, run.start, stop) + heads_s
         stages_s *= self._profile.find_parts_factor(
             tier, run.variant, stop - run.start, bool(run.early)
         )
