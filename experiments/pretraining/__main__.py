@@ -1,5 +1,6 @@
-"""Train the pretrained policy (agents/heuristics/pretrained.py): python -m
-drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
+"""Train the pretrained policy (agents/heuristics/pretrained.py).
+
+    python -m drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
 
 The network first imitates the queue price. Then PPO improves it in ever new random scenarios. The
 shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million
@@ -57,8 +58,9 @@ SHAPE = NetworkShape(
     hidden_size=NetworkConfig().hidden_size,
 )
 NUM_JUDGED_STEPS, NUM_JUDGED_STEPS_SLOW = 4000, 300
-"""The requests of each scenario on which the queue price and the weights are compared, in the
-compiled and the event-driven simulator.
+"""The requests of each scenario on which the queue price and the weights are compared.
+
+The first number is for the compiled simulator, and the second for the event-driven one.
 """
 NUM_CHECKPOINTS = 4
 UPDATES_PER_SCENARIO = 12
@@ -66,8 +68,8 @@ UPDATES_PER_SCENARIO = 12
 FIRST_SCENARIO = 1_000_000
 """Seed of the first scenario for training. Those for evaluation begin at 0."""
 IGNORED = (
-    "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
-    "cloud_reachable",
+    "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog",
+    "cloud_age", "cloud_reachable",
 )  # fmt: skip
 """State features that get no weight.
 
@@ -83,17 +85,17 @@ class Judged(NamedTuple):
     heuristic_cost: float
 
 
-def select_judged(drawn_scenarios: Iterable[DrawnScenario]) -> Iterator[Judged]:
+def select_judged(problems: Iterable[DrawnScenario]) -> Iterator[Judged]:
     """The scenarios in which the queue price costs less than missing half of the requests."""
-    for drawn in drawn_scenarios:
-        scenario = drawn.scenario
+    for problem in problems:
+        scenario = problem.scenario
         num_steps = (
             NUM_JUDGED_STEPS_SLOW if list_event_driven_features(scenario) else NUM_JUDGED_STEPS
         )
-        held_out = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
+        held_out = HeldOut(*problem, max(2, num_steps // scenario.num_requests))
         heuristic_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
         if 0 < heuristic_cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
-            yield Judged(drawn, held_out, heuristic_cost)
+            yield Judged(problem, held_out, heuristic_cost)
 
 
 def describe_progress(scorer: CandidateScorer, judged: Sequence[Judged]) -> str:
@@ -123,8 +125,8 @@ def pretrain(
 ) -> None:
     """Train in random scenarios, and write the weights to `path`. Raises OSError.
 
-    `num_shown`: the scenarios in which the queue price is imitated. `start`: weights that replace
-    the imitation.
+    The queue price is imitated in `num_shown` scenarios. The weights in the file `start`, if given,
+    replace that imitation.
     """
     torch.set_num_threads(1)
     # The gradients of unlikely candidates are denormal, which is slow.

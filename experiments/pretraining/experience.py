@@ -13,7 +13,7 @@ Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2
 
 Neither leaves a deep local optimum, such as computing everything on an overloaded device under a
 privacy limit. So the queue price *competes* with the network, which imitates it only in the
-scenarios where the rule wins.
+scenarios where the heuristic wins.
 
 In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
 """
@@ -38,30 +38,32 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.pretraining.scenarios import DrawnScenario
 
 LARGE_FLEET, MANY_ARRIVALS = 4, 25
-"""Prices are varied in fleets of at least this size, and in half of the other scenarios with so
-many arrivals within a deadline.
+"""Prices are varied in fleets of at least LARGE_FLEET devices.
+
+They are also varied in half of the other scenarios that have MANY_ARRIVALS within a deadline.
 """
 SLOW_SHARE = 0.3
 """The share of the event-driven scenarios that are played. Each takes as long as ten others."""
 NUM_BEST = 5
-"""Only the candidates with the highest scores are explored and stored, which makes an update
-several times faster.
+"""Only this many candidates, those with the highest scores, are explored and stored.
+
+That makes an update several times faster.
 """
 NUM_SAMPLING, GROUP_SIZE = 48, 8
 GAMMA, GAE_LAMBDA = 0.985, 0.93
 PRICE_SPREAD = 0.6
 """The standard deviation of the logarithms of the factors."""
 NUM_VARIED, NUM_VARIED_SLOW = 32, 6
-"""Environments with varied prices for each episode, in the compiled and in the event-driven
-simulator.
-"""
+"""Environments with varied prices per episode, in the compiled and the event-driven simulator."""
 MAX_SHIFTED = 3000
-"""The samples of one episode share their noise, so more of them would outweigh the other scenarios.
+"""The most samples from one episode.
+
+They share their noise, so more of them would outweigh the other scenarios.
 """
-NUM_RACES, FULL_LEAD = 6, 0.1
-"""The episodes that rule and network both play, and the rule's relative lead at which it is
-imitated with the full weight.
-"""
+NUM_RACES = 6
+"""The number of episodes that both the heuristic and the network play."""
+FULL_LEAD = 0.1
+"""The heuristic's relative lead at which it is imitated with the full weight."""
 CERTAIN = -0.003
 """A decision whose best candidate has a higher log probability teaches nothing."""
 NUM_CRITIC_INPUTS = 3
@@ -72,8 +74,9 @@ class Experience(NamedTuple):
     """The samples of one scenario."""
 
     decisions: ObsTensors
-    """Observations with K candidates, their `log_probabilities`, and the `weights` by which each
-    should become more likely.
+    """Observations with K candidates and their `log_probabilities`.
+
+    Their `weights` say how much more likely each candidate should become.
     """
     returns: ObsTensors | None
     """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
@@ -86,13 +89,13 @@ class Experience(NamedTuple):
 
 
 def explore(
-    drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+    problem: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
 ) -> Iterator[Experience | None]:
     """The experience of a scenario, in the ways that suit it."""
-    scenario = drawn.scenario
+    scenario = problem.scenario
     if list_event_driven_features(scenario):
         if rng.random() < SLOW_SHARE:
-            yield vary_prices(drawn, network, rng)
+            yield vary_prices(problem, network, rng)
         return
 
     is_fleet = scenario.topology.num_devices >= LARGE_FLEET
@@ -101,19 +104,19 @@ def explore(
         * compute_mean_rate_per_s(scenario.workload)
         * scenario.workload.deadline_s
     )
-    yield compete_with_heuristic(drawn, network, rng)
+    yield compete_with_heuristic(problem, network, rng)
     if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
-        yield vary_prices(drawn, network, rng)
+        yield vary_prices(problem, network, rng)
     else:
-        yield sample_actions(drawn, network, critic, rng)
+        yield sample_actions(problem, network, critic, rng)
 
 
 def sample_actions(
-    drawn: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+    problem: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
 ) -> Experience | None:
     """The experience of a scenario with sampled actions; None if they make no difference there."""
-    sim = choose_simulator(drawn.scenario)(
-        *drawn[:2], NUM_SAMPLING, decisions=drawn.decisions, expected_error=True, pool_size=1
+    sim = choose_simulator(problem.scenario)(
+        *problem[:2], NUM_SAMPLING, decisions=problem.decisions, expected_error=True, pool_size=1
     )
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(NUM_SAMPLING) // GROUP_SIZE)
@@ -133,15 +136,8 @@ def sample_actions(
         reward = step.reward + pending_cost
         pending_cost = np.zeros(NUM_SAMPLING) if step.done[0] else sim.pending_cost.copy()
         reward -= pending_cost  # shaping, as with OffloadVectorEnv's `looks_ahead`
-        steps.append(
-            (
-                features.state,
-                features.candidates[envs[:, None], best],
-                logits,
-                choice,
-                reward.astype(np.float32),
-            )
-        )
+        candidates = features.candidates[envs[:, None], best]
+        steps.append((features.state, candidates, logits, choice, reward.astype(np.float32)))
 
         total_cost = total_cost - reward
         if (
@@ -152,7 +148,7 @@ def sample_actions(
 
     state, candidates, logits, choice, reward = map(np.stack, zip(*steps, strict=True))
     observed = _pack(state, candidates, logits)
-    price_of_miss = price_miss(drawn.scenario.objective, drawn.scenario.workload.deadline_s)
+    price_of_miss = price_miss(problem.scenario.objective, problem.scenario.workload.deadline_s)
     advantages, returns = _estimate_advantages(observed, reward, price_of_miss, critic)
 
     observed["weights"] = torch.from_numpy(
@@ -165,18 +161,18 @@ def sample_actions(
 
 
 def vary_prices(
-    drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+    problem: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
 ) -> Experience | None:
     """The experience of a scenario with varied prices; None if they make no difference there."""
-    is_slow = bool(list_event_driven_features(drawn.scenario))
+    is_slow = bool(list_event_driven_features(problem.scenario))
     num_varied = NUM_VARIED_SLOW if is_slow else NUM_VARIED
-    num_episodes = 1 if is_slow else int(np.clip(500 // drawn.scenario.num_requests, 1, 3))
+    num_episodes = 1 if is_slow else int(np.clip(500 // problem.scenario.num_requests, 1, 3))
     num_envs = num_varied * num_episodes
     noise = rng.normal(0, PRICE_SPREAD, (num_varied // 2, 1, len(CANDIDATE_FIELDS)))
     factors = np.tile(np.exp([*noise, *-noise]), (num_episodes, 1, 1)).astype(np.float32)
 
-    sim = choose_simulator(drawn.scenario)(
-        *drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1
+    sim = choose_simulator(problem.scenario)(
+        *problem[:2], num_envs, decisions=problem.decisions, expected_error=True, pool_size=1
     )
     encoder = Encoder(sim.cost_model)
     raw = sim.reset(rng.integers(2**31) + np.arange(num_envs) // num_varied)
@@ -191,12 +187,8 @@ def vary_prices(
         if rng.random() < 3 * MAX_SHIFTED / (num_envs * sim.num_requests):
             logits = _sum_terms(terms, features.mask)
             best = _rank(np.maximum(log_softmax(logits, axis=1), log_softmax(varied, axis=1)))
-            steps.append(
-                (
-                    features.state,
-                    *(each[envs[:, None], best] for each in (features.candidates, logits, varied)),
-                )
-            )
+            of_best = [each[envs[:, None], best] for each in (features.candidates, logits, varied)]
+            steps.append((features.state, *of_best))
 
         step = sim.step(varied.argmax(axis=1))
         raw = step.raw
@@ -212,21 +204,21 @@ def vary_prices(
 
 
 def compete_with_heuristic(
-    drawn: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+    problem: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
 ) -> Experience | None:
     """The queue price's decisions in the states that it and the network visit.
 
     The result is None unless it clearly costs less in this scenario.
     """
-    if list_event_driven_features(drawn.scenario):  # it would take too long
+    if list_event_driven_features(problem.scenario):  # it would take too long
         return None
 
     num_envs = 2 * NUM_RACES
-    sim = choose_simulator(drawn.scenario)(
-        *drawn[:2], num_envs, decisions=drawn.decisions, expected_error=True, pool_size=1
+    sim = choose_simulator(problem.scenario)(
+        *problem[:2], num_envs, decisions=problem.decisions, expected_error=True, pool_size=1
     )
     encoder = Encoder(sim.cost_model)
-    rule = QueuePrice(sim.cost_model, dtype=np.float32)
+    heuristic = QueuePrice(sim.cost_model, dtype=np.float32)
     envs = np.arange(num_envs)
     raw = sim.reset(rng.integers(2**31) + envs % NUM_RACES)
 
@@ -235,17 +227,13 @@ def compete_with_heuristic(
     for _ in range(sim.num_requests):
         features = encoder.encode(raw)
         logits = network.compute_logits(features.state, features.candidates, features.mask)
-        of_heuristic = rule.values(raw).argmin(axis=0)
+        of_heuristic = heuristic.values(raw).argmin(axis=0)
         advised = np.full(logits.shape, MASKED_LOGIT, np.float32)
         advised[envs, of_heuristic] = 0.0
 
         best = _rank(np.maximum(log_softmax(logits, axis=1), advised))
-        steps.append(
-            (
-                features.state,
-                *(each[envs[:, None], best] for each in (features.candidates, logits, advised)),
-            )
-        )
+        of_best = [each[envs[:, None], best] for each in (features.candidates, logits, advised)]
+        steps.append((features.state, *of_best))
 
         step = sim.step(np.where(envs < NUM_RACES, of_heuristic, logits.argmax(axis=1)))
         raw = step.raw
@@ -256,9 +244,8 @@ def compete_with_heuristic(
     if sure_lead < FULL_LEAD / 10:
         return None
     advantages = np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD))
-    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(
-        heuristic_lead=float(sure_lead)
-    )
+    experience = _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
+    return experience._replace(heuristic_lead=float(sure_lead))
 
 
 def _shift_policy(
@@ -267,22 +254,19 @@ def _shift_policy(
     num_steps: int,
     rng: np.random.Generator,
 ) -> Experience:
-    """Samples that move the policy towards another one where `advantages` [T * N] are positive, and
-    away from it elsewhere.
+    """Make samples that move the policy towards another one, or away from it.
 
-    Each step has the states, the candidates, and the logits of the policy and of the other one.
+    It moves towards the other one where `advantages` [T * N] are positive. Each step has the
+    states, the candidates, and the logits of the policy and of the other one.
     """
     state, candidates, logits, other_logits = map(np.stack, zip(*steps, strict=True))
     observed = _pack(state, candidates, logits)
-    shift = (
-        _pack(state, candidates, other_logits)["log_probabilities"].exp()
-        - observed["log_probabilities"].exp()
-    )
+    other = _pack(state, candidates, other_logits)
+    shift = other["log_probabilities"].exp() - observed["log_probabilities"].exp()
     observed["weights"] = torch.tensor(advantages[:, None], dtype=torch.float32) * shift
 
-    kept = torch.from_numpy(
-        rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:MAX_SHIFTED]
-    )
+    shifted_rows = np.flatnonzero(shift.abs().sum(dim=1) > 0.01)
+    kept = torch.from_numpy(rng.permutation(shifted_rows)[:MAX_SHIFTED])
     return Experience({name: values[kept] for name, values in observed.items()}, None, num_steps)
 
 
@@ -310,16 +294,15 @@ def _sum_terms(terms: Float32, mask: np.ndarray) -> Float32:
 def _pack(state: Float32, candidates: Float32, logits: Float32) -> ObsTensors:
     """Arrays [T, N, ...] -> tensors [T * N, ...], with masked candidates up to K."""
     missing = NUM_BEST - logits.shape[2]
-    padded = torch.nn.functional.pad(
-        torch.from_numpy(logits), (0, missing), value=MASKED_LOGIT
-    ).flatten(end_dim=1)
+    pad = torch.nn.functional.pad
+    padded_candidates = pad(torch.from_numpy(candidates), (0, 0, 0, missing))
+    padded_logits = pad(torch.from_numpy(logits), (0, missing), value=MASKED_LOGIT)
+    flat_logits = padded_logits.flatten(end_dim=1)
     return {
         "state": torch.from_numpy(state).flatten(end_dim=1),
-        "candidates": torch.nn.functional.pad(
-            torch.from_numpy(candidates), (0, 0, 0, missing)
-        ).flatten(end_dim=1),
-        "mask": (padded > MASKED_LOGIT).float(),
-        "log_probabilities": padded.log_softmax(dim=1),
+        "candidates": padded_candidates.flatten(end_dim=1),
+        "mask": (flat_logits > MASKED_LOGIT).float(),
+        "log_probabilities": flat_logits.log_softmax(dim=1),
     }
 
 
@@ -328,7 +311,7 @@ def _estimate_advantages(
 ) -> tuple[Float32, ObsTensors]:
     """The generalised advantages [T, N] of rewards [T, N], and the critic's samples.
 
-    It learns only the differences within a group.
+    The critic learns only the differences within a group.
     """
     mean_cost = max(-float(reward.mean()), 1e-6 * price_of_miss)
     reward = _centre(reward)

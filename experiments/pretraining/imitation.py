@@ -1,5 +1,6 @@
-"""A warm start by behaviour cloning of the queue price, so that PPO need not discover what rare
-scenarios demand.
+"""A warm start by behaviour cloning of the queue price.
+
+With it, PPO need not discover what rare scenarios demand.
 """
 
 from __future__ import annotations
@@ -24,35 +25,34 @@ SHARPNESS = 16.0
 BATCH_SIZE, LEARNING_RATE = 512, 5e-3
 
 
-def demonstrate(drawn_scenarios: Iterable[DrawnScenario], rng: np.random.Generator) -> ObsTensors:
-    """Observations of a randomised queue price in these scenarios, with its `probabilities` [N, K]."""
-    steps = [step for drawn in drawn_scenarios for step in _play(drawn, rng)]
+def demonstrate(problems: Iterable[DrawnScenario], rng: np.random.Generator) -> ObsTensors:
+    """Collect observations of a randomised queue price, with its `probabilities` [N, K]."""
+    steps = [step for problem in problems for step in _play(problem, rng)]
     return {
         name: torch.tensor(np.concatenate([step[name] for step in steps]), dtype=torch.float32)
         for name in steps[0]
     }
 
 
-def compute_prior(rule: QueuePrice, raw: RawState) -> np.ndarray:
+def compute_prior(heuristic: QueuePrice, raw: RawState) -> np.ndarray:
     """The logits [N, K] of the randomised queue price; minus infinity for masked decisions."""
-    values = rule.values(raw).T
+    values = heuristic.values(raw).T
     least = values.min(axis=1, keepdims=True)
-    return -SHARPNESS * np.sqrt(
-        USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss)
-    )
+    unit = least + LEAST_RISK * heuristic.predictor.price_of_miss
+    return -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / unit)
 
 
-def _play(drawn: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
-    num_episodes = 2 if list_event_driven_features(drawn.scenario) else NUM_EPISODES
-    sim = choose_simulator(drawn.scenario)(
-        drawn.scenario, drawn.profile, num_episodes, decisions=drawn.decisions, pool_size=1
+def _play(problem: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
+    num_episodes = 2 if list_event_driven_features(problem.scenario) else NUM_EPISODES
+    sim = choose_simulator(problem.scenario)(
+        problem.scenario, problem.profile, num_episodes, decisions=problem.decisions, pool_size=1
     )
-    rule = QueuePrice(sim.cost_model)
+    heuristic = QueuePrice(sim.cost_model)
     encoder = Encoder(sim.cost_model)
-    padding = [(0, 0), (0, NUM_CANDIDATES - len(drawn.decisions))]
+    padding = [(0, 0), (0, NUM_CANDIDATES - len(problem.decisions))]
     raw = sim.reset(rng.integers(2**31, size=num_episodes))
     for _ in range(sim.num_requests - 1):
-        logits = compute_prior(rule, raw)
+        logits = compute_prior(heuristic, raw)
         if rng.random() < NUM_SAMPLED_STEPS / sim.num_requests:
             features = encoder.encode(raw)
             yield {
@@ -73,8 +73,8 @@ def imitate(scorer: CandidateScorer, shown: ObsTensors, num_updates: int) -> Non
     for rows in torch.randint(len(shown["mask"]), (num_updates, BATCH_SIZE)):
         batch = {name: values[rows] for name, values in shown.items()}
         optimiser.zero_grad()
-        # torch does not type it.
-        torch.nn.functional.cross_entropy(scorer(batch), batch["probabilities"]).backward()  # type: ignore[no-untyped-call]
+        loss = torch.nn.functional.cross_entropy(scorer(batch), batch["probabilities"])
+        loss.backward()  # type: ignore[no-untyped-call]  # torch does not type it
         torch.nn.utils.clip_grad_norm_(scorer.parameters(), 1.0)
         optimiser.step()
         schedule.step()

@@ -85,19 +85,16 @@ class Improver:
         """
         self._collect(first_seed)
 
-        for batch in _draw_batches(
-            [each.returns for each in self._recent if each.returns is not None], GROUP_SIZE
-        ):
+        returns = [each.returns for each in self._recent if each.returns is not None]
+        for batch in _draw_batches(returns, GROUP_SIZE):
             errors = centre_groups(self.critic(batch)[:, 0]) - batch["target"]
             _descend(self._critic_optimiser, errors.square().mean())
 
         warmth = len(self._recent) / NUM_KEPT
         self._optimiser.param_groups[0]["lr"] = LEARNING_RATE * warmth * (1.02 - progress)
+        entropy_coefficient = ENTROPY_COEFFICIENT * (1 - 0.7 * progress)
         for batch in _draw_batches([each.decisions for each in self._recent], 1):
-            _descend(
-                self._optimiser,
-                self._compute_loss(batch, ENTROPY_COEFFICIENT * (1 - 0.7 * progress)),
-            )
+            _descend(self._optimiser, self._compute_loss(batch, entropy_coefficient))
 
     def _collect(self, first_seed: int) -> None:
         seeds = [*range(first_seed, first_seed + SCENARIOS_PER_ROUND), *self._draw_replayed()]
@@ -107,8 +104,8 @@ class Improver:
         )
         play = partial(_play_scenario, self._draw_scenarios, networks, explored)
 
-        for seed, result in zip(seeds, self._pool.map(play, seeds), strict=True):
-            experiences = pickle.loads(result)  # noqa: S301  # from our own child process
+        for seed, pickled in zip(seeds, self._pool.map(play, seeds), strict=True):
+            experiences = pickle.loads(pickled)  # noqa: S301  # from our own child process
             self._recent.extend(experiences)
             self.num_steps += sum(each.num_steps for each in experiences)
 
@@ -119,26 +116,18 @@ class Improver:
                 del self._heuristic_leads[seed]
 
     def _draw_replayed(self) -> list[int]:
-        """The seeds of some earlier scenarios, each with a probability proportional to the queue
-        price's lead.
-        """
-        if len(self._heuristic_leads) <= NUM_REPLAYED:
-            return list(self._heuristic_leads)
+        """Draw the seeds of earlier scenarios, in proportion to the queue price's lead there."""
+        seeds = list(self._heuristic_leads)
+        if len(seeds) <= NUM_REPLAYED:
+            return seeds
         leads = np.array(list(self._heuristic_leads.values()))
-        return list(
-            map(
-                int,
-                self._rng.choice(
-                    list(self._heuristic_leads), NUM_REPLAYED, replace=False, p=leads / leads.sum()
-                ),
-            )
-        )
+        chosen = self._rng.choice(seeds, NUM_REPLAYED, replace=False, p=leads / leads.sum())
+        return [int(seed) for seed in chosen]
 
     def _compute_loss(self, batch: ObsTensors, entropy_coefficient: float) -> torch.Tensor:
         log_probabilities = self._scorer(batch).log_softmax(dim=1)
-        ratios = (log_probabilities - batch["log_probabilities"]).clamp(
-            max=np.log(MAX_RATIO)
-        ).exp() * batch["mask"]
+        log_ratios = log_probabilities - batch["log_probabilities"]
+        ratios = log_ratios.clamp(max=np.log(MAX_RATIO)).exp() * batch["mask"]
         clipped = ratios.clamp(1 / (1 + CLIP_RANGE), 1 + CLIP_RANGE)
         gain = torch.minimum(ratios * batch["weights"], clipped * batch["weights"]).sum(dim=1)
 
@@ -155,12 +144,12 @@ def _play_scenario(
     Tensors cross as bytes, because torch would otherwise keep a file open for each.
     """
     network, critic = pickle.loads(networks)  # noqa: S301  # from the parent process
-    drawn = next(draw_scenarios(seed))
+    problem = next(draw_scenarios(seed))
     rng = np.random.default_rng([explored.start, seed])  # a replayed scenario gets new episodes
     experiences = (
-        explore(drawn, network, critic, rng)
+        explore(problem, network, critic, rng)
         if seed in explored
-        else [compete_with_heuristic(drawn, network, rng)]
+        else [compete_with_heuristic(problem, network, rng)]
     )
     return pickle.dumps(list(filter(None, experiences)))
 
@@ -170,9 +159,8 @@ def _draw_batches(parts: Sequence[ObsTensors], group_size: int) -> Iterator[ObsT
     joined = {name: torch.cat([part[name] for part in parts]) for name in parts[0]} if parts else {}
     if not joined or not len(joined["state"]):
         return
-    for groups in torch.randint(
-        len(joined["state"]) // group_size, (NUM_UPDATES, BATCH_SIZE // group_size, 1)
-    ):
+    num_groups = len(joined["state"]) // group_size
+    for groups in torch.randint(num_groups, (NUM_UPDATES, BATCH_SIZE // group_size, 1)):
         rows = (group_size * groups + torch.arange(group_size)).flatten()
         yield {name: values[rows] for name, values in joined.items()}
 

@@ -1,5 +1,7 @@
-"""Random networks for pretraining: a profile with other stage times and sizes, the owner's rules,
-and the actions that they leave.
+"""Random networks for pretraining.
+
+Each has a profile with other stage times and sizes, its owner's rules, and the actions that these
+leave.
 """
 
 from __future__ import annotations
@@ -58,9 +60,8 @@ def draw_network(profile: Profile, number: int) -> Network:
     rng = np.random.default_rng([number, profile.num_stages])
     lossy = RULES[number % len(RULES)]
     changed = _vary_stages(profile, rng)
-    if CONFIDENT_EXITS not in lossy.always and rng.random() < (
-        0.75 if lossy.under_pressure else 0.4
-    ):
+    ladder_share = 0.75 if lossy.under_pressure else 0.4
+    if CONFIDENT_EXITS not in lossy.always and rng.random() < ladder_share:
         changed = _make_ladder(changed, rng)
 
     similarities = changed.variants[changed.full_variant].reconstruction_ssim[1:-1]
@@ -90,9 +91,7 @@ def draw_network(profile: Profile, number: int) -> Network:
 
 
 def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
-    """The profile with random factors on the time of each stage and on the bytes at each partition
-    point.
-    """
+    """Scale each stage's time, and the bytes at each partition point, by random factors."""
     time_factors = np.exp(rng.normal(0, 0.5, profile.num_stages))
     size_factors = np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
 
@@ -120,8 +119,9 @@ def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
 
 
 def _make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
-    """A profile like that of a user's model with unlabelled samples: each variant is faster than
-    the last, and agrees less often.
+    """Make a profile like that of a user's model with unlabelled samples.
+
+    Each variant is faster than the last, and agrees less often with the full model.
     """
     full = profile.variants[profile.full_variant]
     full = replace(

@@ -1,5 +1,4 @@
-"""Random scenarios: scenarios with other machines, links, loads and objectives, for policies that
-must decide anywhere.
+"""Random machines, links, loads and objectives, for policies that must decide in any scenario.
 
 Every quantity is drawn relative to others, so that the scenarios have something to decide: the
 device's time for the full model relative to the deadline, the median rate of the uplink relative to
@@ -51,15 +50,16 @@ MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
 SATURATED_SHARE = 0.5
-"""The share of the scenarios whose load is near their capacity, where a wrong decision costs other
-requests most.
+"""The share of the scenarios whose load is near their capacity.
+
+There a wrong decision costs other requests most.
 """
 MAX_LOAD = 2.0
 """No scenario has a higher mean load, relative to what its cheapest actions can serve."""
 
 
 class DrawnScenario(NamedTuple):
-    """A scenario, a profile that fits it, and the candidates."""
+    """One random problem: a scenario, a profile that fits it, and the candidates."""
 
     scenario: Scenario
     profile: Profile
@@ -88,7 +88,7 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 def draw_scenarios(
     profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None
 ) -> Iterator[DrawnScenario]:
-    """Endless scenarios with a choice, each from the next seed.
+    """Draw endless scenarios that have more than one action, each from the next seed.
 
     Some replay the `measured` uplinks, at another scale.
     """
@@ -113,11 +113,11 @@ def draw_scenario(
         scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
         scenario = replace(scenario, workload=replace(scenario.workload, soft_slo=has_soft_slo))
         try:
-            drawn = DrawnScenario(*pair(scenario, profile), network.decisions)
+            problem = DrawnScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
-        if (workload := _draw_load(drawn, rng, is_saturated=is_saturated)) is not None:
-            return drawn._replace(scenario=replace(drawn.scenario, workload=workload))
+        if (workload := _draw_load(problem, rng, is_saturated=is_saturated)) is not None:
+            return problem._replace(scenario=replace(problem.scenario, workload=workload))
 
 
 def _draw_machines(
@@ -127,8 +127,9 @@ def _draw_machines(
     rng: np.random.Generator,
     measured: TraceRate | None,
 ) -> tuple[Scenario, Profile]:
-    """A scenario without its load, and the network's profile with other overheads, responses and
-    noise.
+    """Draw a scenario without its load.
+
+    The profile is the network's, with other overheads, response sizes and noise.
     """
     device_s = draw_log(rng, 0.015, 1.5)
     speedup = rng.choice(
@@ -136,11 +137,10 @@ def _draw_machines(
         p=[0.2, 0.65, 0.15],
     )
     edge_s = device_s / float(speedup)
-    deadline_s = device_s * (
-        draw_log(rng, 0.5 if speedup < 20 else 0.15, 8)
-        if rng.random() < 0.9
-        else draw_log(rng, 8, 200)
-    )
+    if rng.random() < 0.9:
+        deadline_s = device_s * draw_log(rng, 0.5 if speedup < 20 else 0.15, 8)
+    else:
+        deadline_s = device_s * draw_log(rng, 8, 200)
     trip_s = min(deadline_s, 8 * device_s)
 
     input_bytes = network.profile.input_bytes
@@ -152,9 +152,7 @@ def _draw_machines(
     topology = Topology(
         num_devices=num_devices,
         telemetry_period_s=min(max(deadline_s * draw_log(rng, 0.05, 4), 0.005), 2.0),
-        radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))]
-        if rng.random() < 0.1
-        else RadioPower(),
+        radio_power=_draw_radio(rng),
         device=TierConfig(full_model_s=device_s, cores=int(rng.choice([1, 1, 1, 1, 2, 4]))),
         edge=TierConfig(
             full_model_s=edge_s,
@@ -207,6 +205,12 @@ def _draw_machines(
     )
 
 
+def _draw_radio(rng: np.random.Generator) -> RadioPower:
+    if rng.random() < 0.1:
+        return list(RADIOS.values())[rng.integers(len(RADIOS))]
+    return RadioPower()
+
+
 def _draw_uplink(
     bytes_per_s: float, deadline_s: float, rng: np.random.Generator, measured: TraceRate | None
 ) -> RateConfig:
@@ -240,25 +244,28 @@ def _draw_objective(
         latency_per_s=(rng.random() < 0.85) * draw_log(rng, 0.3, 10) / deadline_s,
         miss=draw_log(rng, 0.3, 3) if rng.random() < 0.6 else draw_log(rng, 3, 300),
         error=draw_log(rng, 0.7, 30),
-        energy_per_joule=(
-            draw_log(rng, 0.0005, 0.04) if rng.random() < 0.8 else draw_log(rng, 0.04, 3)
-        )
-        / device_s,
+        energy_per_joule=_draw_energy_weight(rng) / device_s,
         uplink_per_byte=(rng.random() < 0.3) * draw_log(rng, 0.03, 10) / input_bytes,
     )
 
 
+def _draw_energy_weight(rng: np.random.Generator) -> float:
+    if rng.random() < 0.8:
+        return draw_log(rng, 0.0005, 0.04)
+    return draw_log(rng, 0.04, 3)
+
+
 def _draw_load(
-    drawn: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool
+    problem: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool
 ) -> WorkloadConfig | None:
     """Arrivals for several deadlines.
 
     The result is None if the scenario cannot serve them, or if an episode would be too long.
     """
-    scenario = drawn.scenario
+    scenario = problem.scenario
     deadline_s = scenario.workload.deadline_s
     num_devices = scenario.topology.num_devices
-    capacity_per_s = estimate_capacity_per_s(drawn)
+    capacity_per_s = estimate_capacity_per_s(problem)
     if not capacity_per_s:
         return None
 
@@ -268,9 +275,8 @@ def _draw_load(
     elif rng.random() < 0.6:
         rate_per_s = capacity_per_s * draw_log(rng, 0.15, 1.5)
     else:
-        rate_per_s = draw_log(rng, 0.15, 4) / max(
-            scenario.topology.device.full_model_s or 0.0, deadline_s / 8
-        )
+        unit_s = max(scenario.topology.device.full_model_s or 0.0, deadline_s / 8)
+        rate_per_s = draw_log(rng, 0.15, 4) / unit_s
     workload = replace(
         scenario.workload,
         rate_per_s=rate_per_s,
@@ -291,30 +297,28 @@ def _draw_load(
     return replace(workload, num_requests=num_requests)
 
 
-def estimate_capacity_per_s(drawn: DrawnScenario) -> float:
-    """Roughly the requests of one device that can be on time, with the best mixture of its actions."""
-    topology = drawn.scenario.topology
-    costs = build_cost_model(drawn.profile, drawn.scenario, drawn.decisions)
+def estimate_capacity_per_s(problem: DrawnScenario) -> float:
+    """Roughly how many requests per second a device gets on time, at its best mix of actions."""
+    topology = problem.scenario.topology
+    costs = build_cost_model(problem.profile, problem.scenario, problem.decisions)
     device_s, edge_s, cloud_s = (costs.mean(f"{tier}_s") for tier in ("device", "edge", "cloud"))
-    link_s = costs.mean("uplink_bytes") / compute_median_rate(
-        topology.uplink, drawn.profile.uplink, "uplink"
-    )
-    is_in_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
-
-    if not is_in_time.any():
+    uplink_bytes_per_s = compute_median_rate(topology.uplink, problem.profile.uplink, "uplink")
+    link_s = costs.mean("uplink_bytes") / uplink_bytes_per_s
+    is_on_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
+    if not is_on_time.any():
         return 0.0
 
     shared_s = topology.num_devices * np.array([edge_s / (topology.edge.cores or 1), cloud_s])
-    occupied_s = np.array([device_s / (topology.device.cores or 1), link_s, *shared_s])[
-        :, is_in_time
-    ]
+    by_resource_s = np.array([device_s / (topology.device.cores or 1), link_s, *shared_s])
+    occupied_s = by_resource_s[:, is_on_time]
     best = linprog(-np.ones(occupied_s.shape[1]), A_ub=occupied_s, b_ub=np.ones(len(occupied_s)))
     return float(-best.fun)
 
 
 def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:
-    """Service times with noise, which changes eight times in a deadline, and with phases that last
-    eight deadlines.
+    """Draw service times with noise and with longer phases.
+
+    The noise changes eight times in a deadline, and a phase lasts eight deadlines.
     """
     noise, phases = (
         rng.normal(0, max(0.0, rng.uniform(-0.1, 0.25)), (num, 3)) for num in (1024, 16)
