@@ -1,8 +1,8 @@
-"""drlctl: a deep-RL controller that decides for each request where and how a neural network runs:
-on device, edge or cloud.
+"""A deep-RL controller that decides for each request where and how a neural network runs.
 
-Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and
-`drlctl/OffloadLive-v1`, and the benchmark's tasks:
+The network can run on a device, an edge server and the cloud. Importing drlctl registers the
+Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`, and the benchmark's
+tasks:
 
     import drlctl, gymnasium
     env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
@@ -12,7 +12,7 @@ change with any version.
 
 Nodes, the daemon and the command line import this package too, but not Gymnasium, because that
 takes 0.2 s. If Gymnasium is not imported yet, the environments are therefore registered when it is.
-In the same way, it begins to watch ONNX Runtime's options for `InferenceSession`.
+In the same way, drlctl begins to watch ONNX Runtime's options for `InferenceSession`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ __all__ = [
     "make_sb3_vec", "make_live_devices", "make_pettingzoo", "score_task",
     "InferenceSession", "patch_onnxruntime",
     "Client", "AsyncClient", "InferenceResponse", "RequestFailed", "DeadlineMissed", "Overloaded",
-    "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
+    "Policy", "Observation", "Decision", "Outcome", "NoDecision",
+    "CostModel", "Predictor", "Encoder",
     "DrlctlError", "InvalidInput", "PeerLost",
 ]  # fmt: skip
 
@@ -97,15 +98,14 @@ _MODULES = {
 }
 """The public names by the module that defines them."""
 
-# In a zip archive, and in most clones on Windows, the links are text files.
+# drlctl/runtime and three other subpackages are links to folders beside this one. In a zip archive,
+# and in most clones on Windows, the links are text files, so Python must search the parent folder.
 if os.path.isfile(os.path.join(__path__[0], "runtime")):
     __path__.append(os.path.dirname(__path__[0]))
 
+# Without this variable, ONNX Runtime sends telemetry and writes an identifier into the home folder.
+# It reads the variable when it is imported.
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
-"""Without it ONNX Runtime sends telemetry and writes an identifier into the home folder.
-
-It reads the variable when it is imported.
-"""
 
 
 def __getattr__(name: str) -> Any:
@@ -113,6 +113,7 @@ def __getattr__(name: str) -> Any:
     for module, names in _MODULES.items():
         if name in names:
             return getattr(importlib.import_module(module), name)
+
     successor = "; it is now InferenceResponse" if name == "Answer" else ""
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}{successor}")
 
@@ -137,6 +138,7 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         """
         if name != self._package:
             return None
+
         sys.meta_path.remove(self)  # or else the search would call this method again
         try:
             spec = importlib.util.find_spec(name)
@@ -157,12 +159,13 @@ class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         if module.__spec__ is not None:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
+
         if self in sys.meta_path:
             sys.meta_path.remove(self)
         self._call()
 
 
-def _register() -> None:
+def _register_envs() -> None:
     from drlctl.envs.register import register_envs
 
     register_envs()
@@ -175,11 +178,12 @@ def _watch_options() -> None:
 
 
 def _call_after_import(package: str, call: Callable[[], None]) -> None:
+    """Call a function as soon as a package is imported, or at once if it already is."""
     if sys.modules.get(package):
         call()
     else:
         sys.meta_path.insert(0, _AfterImport(package, call))
 
 
-_call_after_import("gymnasium", _register)
+_call_after_import("gymnasium", _register_envs)
 _call_after_import("onnxruntime", _watch_options)

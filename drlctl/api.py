@@ -1,9 +1,4 @@
-"""The functions of the public API that do what the commands do. `drlctl` exports them.
-
-Each takes a scenario as `gymnasium.make` does: the name of a shipped one, the path of a TOML file,
-or a Scenario. `profile` is the path of a profile; by default the one that the scenario names, or
-else the shipped one of its model.
-"""
+"""The functions of the public API that do what the commands do. `drlctl` exports them."""
 
 from __future__ import annotations
 
@@ -63,19 +58,34 @@ if TYPE_CHECKING:
 
 
 def add_model(target: str | Path, **options: Any) -> str:
-    """Add an ONNX file, hf://OWNER/NAME or package.module:factory, as `drlctl models add` does, and
-    return the model's name.
+    """Add a trained network to your models, as `drlctl models add` does.
 
-    `options`: `name`, `data`, `unlabelled`, `example`, `weights`, `shape`, `variants`, and settings
-    such as `fit`, `mean`, `std`, `colours`, `prediction_type` or `classes` (a list). Raises
-    InvalidConfig for these, InvalidDataset, InvalidModel and MissingExtra.
+    Args:
+        target: An ONNX file, `hf://OWNER/NAME`, or `package.module:factory`.
+        **options: The command's options `name`, `data`, `unlabelled`, `example`, `weights`, `shape`
+            and `variants`, and settings such as `fit`, `mean`, `std`, `colours`, `prediction_type`
+            or `classes` (a list).
+
+    Returns:
+        The model's name, which `up`, `train` and `evaluate` accept.
+
+    Raises:
+        InvalidConfig: An option is unknown or invalid.
+        InvalidDataset: The data cannot be read.
+        InvalidModel: The network cannot be imported, exported or partitioned.
+        MissingExtra: This kind of network needs an extra that is not installed.
+
+    Example:
+        >>> drlctl.add_model("classifier.onnx", name="colours", classes=["red", "green", "blue"])
+        'colours'
     """
-    given = list(options)
+    given_names = list(options)
     settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
     plain = msgspec.to_builtins(options | {"settings": settings}, enc_hook=os.fspath)
-    return building.add_model(
-        str(target), decode_config(plain, ModelOptions, "add_model"), ignore_progress, reset=given
-    ).name
+    model_options = decode_config(plain, ModelOptions, "add_model")
+
+    built = building.add_model(str(target), model_options, ignore_progress, reset=given_names)
+    return built.name
 
 
 @contextmanager
@@ -86,23 +96,40 @@ def up(
     bundle: str | Path = "",
     http: str = "",
 ) -> Iterator[Client]:
-    """Run a site on this host during a `with` block, as `drlctl up` does, and yield its client.
+    """Run a site on this host during a `with` block, as `drlctl up` does.
 
     A node that crashes is not restarted.
 
-    `models`: ONNX files, hf://OWNER/NAME or names. `settings`: as for `--set`, like
-    `workload.deadline_s=300ms`.
-    `http`: HOST:PORT for HTTP requests and the dashboard. Raises like `add_model`, and
-    SystemFailure if a node does not start.
+    Args:
+        *models: The models to serve, each an ONNX file, `hf://OWNER/NAME` or a name. The default
+            is the scenario's model.
+        scenario: The name of a built-in scenario, or the path of a TOML file. The default is the
+            built-in scenario that `bundle` was trained for. Without one, it is "local" if you
+            give only `models`, and "congested" otherwise.
+        settings: Changes to the scenario as for `--set`, such as `workload.deadline_s=300ms`.
+        bundle: The folder of a trained policy to deploy.
+        http: `HOST:PORT` for HTTP requests and the dashboard.
+
+    Yields:
+        A client of the site's device.
+
+    Raises:
+        SystemFailure: A node does not start.
+        DrlctlError: A model cannot be added. `add_model` lists these errors.
+
+    Example:
+        >>> with drlctl.up("digits-cnn") as client:
+        ...     client.infer("seven.png").prediction
+        '7'
     """
     require_posix()
     trained = load_bundle(Path(bundle)) if bundle else None
     chosen = choose_scenario(scenario, settings, list(map(str, models)), trained)
+    policies = [ModelPolicy(trained)] if trained else []
+
     with (
         occupy_temporary_site() as folder,
-        launch_site(
-            chosen, [ModelPolicy(trained)] if trained else [], http=http, folder=folder
-        ) as nodes,
+        launch_site(chosen, policies, http=http, folder=folder) as nodes,
         Client(nodes.device_address) as client,
     ):
         yield client
@@ -119,18 +146,36 @@ def train(
     seed: int = 0,
     out: str | Path = "runs/train",
 ) -> TrainResult:
-    """Train an offloading policy in the simulator with "ppo" or "dqn", as `drlctl train` does.
+    """Train an offloading policy in the simulator, as `drlctl train` does.
 
-    Needs the extra `train`.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`.
+        model: An ONNX file, `hf://OWNER/NAME` or a name, in place of the scenario's model. It is
+            profiled once, into the folder `profiles`.
+        profile: The path of a profile, or a `Profile`. The default is the one that the scenario
+            names, or else the shipped profile of its model.
+        algo: "ppo" or "dqn".
+        fine_tune: Start from the pretrained policy, and not from random weights.
+        timesteps: The number of decisions to train on. The default is the scenario's.
+        seed: The training seed.
+        out: The folder for the result, which replaces an earlier one there.
 
-    `fine_tune`: start from the pretrained policy, and not from random weights.
-    `model`: an ONNX file, hf://OWNER/NAME or a name, in place of the scenario's. It is profiled
-    once, into the folder `profiles`.
-    `timesteps`: number of decisions, by default the scenario's. The result replaces an earlier one
-    in the folder `out`. The result has the policy's `bundle_path`, its saving against the queue
-    price as `gain_fraction`, and the learning `curve`.
-    Raises InvalidConfig for the scenario, InvalidProfile for a profile that does not fit it, and
-    MissingExtra.
+    Returns:
+        The result. It has the policy's `bundle_path`, its saving against the queue price as
+        `gain_fraction`, and the learning `curve`.
+
+    Raises:
+        InvalidConfig: The scenario is invalid.
+        InvalidProfile: The profile does not fit the scenario.
+        MissingExtra: The extra `train` is not installed.
+
+    Example:
+        This training is far too short for a good policy.
+
+        >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=10"])
+        >>> result = drlctl.train(scenario, timesteps=512, out="runs/short")
+        >>> result.bundle_path.as_posix()
+        'runs/short/bundle'
     """
     require("train")
     from drlctl.agents.training import train as training  # it imports torch
@@ -161,17 +206,36 @@ def evaluate(
 ) -> Summary:
     """Compare policies on the same simulated episodes, as `drlctl evaluate --simulated` does.
 
-    `policies`: names of heuristics, by default all fast ones. `model`: as for `train`.
-    `own`: name -> a custom `Policy` class, the result of `as_policy`, the path "AGENT.zip", or a
-    function from one observation of the scenario's default environment to its action. A list of
-    them is one policy with several training seeds.
-    `bundle`: the folder of a trained policy, which takes part as `learned`, or a list. Those that
-    differ only in their seed are one row.
-    `reference`: the policy with which the others are compared; by default the tuned queue price,
-    else greedy, else the first. The run gets a folder in `out`, with episodes.csv, and for
-    `drlctl report`.
-    Raises InvalidInput for an unknown name or seeds with different settings, InvalidBundle, and
-    what `train` raises.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`.
+        policies: The names of heuristics. The default is all fast ones.
+        model: A model in place of the scenario's, as for `train`.
+        own: Custom policies by name. Each is a `Policy` class, the result of `as_policy`, the path
+            "AGENT.zip", or a function from one observation of the scenario's default environment
+            to its action. A list of them is one policy with several training seeds.
+        bundle: The folder of a trained policy, which takes part as `learned`, or a list of such
+            folders. Policies that differ only in their seed share one row.
+        reference: The policy with which the others are compared. The default is the tuned queue
+            price, else greedy, else the first.
+        episodes: The number of episodes for each policy.
+        profile: The model's profile, as for `train`.
+        out: The folder in which the run gets its own folder. That has episodes.csv, and
+            `drlctl report` reads it.
+
+    Returns:
+        The summary. Its `policies` maps each name to a `PolicySummary`.
+
+    Raises:
+        InvalidInput: A name is unknown, or the seeds of a policy have different settings.
+        InvalidBundle: A bundle is damaged, or does not fit the scenario.
+        InvalidConfig: The scenario is invalid.
+        InvalidProfile: The profile does not fit the scenario.
+        MissingExtra: An extra that is needed is not installed.
+
+    Example:
+        >>> summary = drlctl.evaluate("congested", ["greedy", "device-only"], episodes=2)
+        >>> summary.policies["greedy"].cost_mean < summary.policies["device-only"].cost_mean
+        True
     """
     _, summary = evaluate_simulated(
         *load_pair(scenario, profile, model),
@@ -202,17 +266,37 @@ def sweep(
 ) -> dict[str, Summary]:
     """Run `evaluate` for each value of a scenario's key, as `drlctl evaluate --sweep` does.
 
-    Returns each value, as text, with its summary.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`.
+        key: The key to vary, such as `workload.rate_per_s`.
+        values: Its values. They are numbers, or texts as for `--set`, such as "300ms".
+        policies: The names of heuristics, as for `evaluate`.
+        model: A model in place of the scenario's, as for `train`.
+        own: Custom policies by name, as for `evaluate`.
+        bundle: Trained policies, as for `evaluate`.
+        reference: The policy with which the others are compared, as for `evaluate`.
+        episodes: The number of episodes for each policy and value.
+        profile: The model's profile, as for `train`.
+        out: The folder in which the run gets its own folder. That has the table, and with the
+            extra `report` also the plot.
 
-    `values`: numbers, or texts as for `--set`, like "300ms". The run in `out` gets the table, and
-    with the extra `report` the plot.
-    Raises InvalidConfig for the key or a value, InvalidInput unless the values give different
-    scenarios, and what `evaluate` raises.
+    Returns:
+        The summary for each value. The keys are the values as text.
+
+    Raises:
+        InvalidConfig: The key or a value is invalid.
+        InvalidInput: The values do not give different scenarios.
+        DrlctlError: The evaluation fails. `evaluate` lists these errors.
+
+    Example:
+        >>> summaries = drlctl.sweep("calm", "workload.rate_per_s", [5, 10], ["greedy"], episodes=2)
+        >>> list(summaries)
+        ['5', '10']
     """
     folder = evaluate_sweep(
-        scenario if isinstance(scenario, Scenario) else load_scenario(scenario),
+        _as_scenario(scenario),
         key,
-        [str(value).lower() if isinstance(value, bool) else str(value) for value in values],
+        [_format_setting(value) for value in values],
         lambda swept: load_pair(swept, profile, model),
         names=policies,
         own=_list_trainings(own),
@@ -223,20 +307,8 @@ def sweep(
         progress=ignore_progress,
     )
     write_report(folder, html=is_installed("report"))
-    return read_sweep(folder)[1]
-
-
-def _list_trainings(own: Mapping[str, Any] | None) -> dict[str, list[OwnPolicy]]:
-    return {
-        name: [each if callable(each) else str(each) for each in _as_list(given)]
-        for name, given in (own or {}).items()
-    }
-
-
-def _as_list(given: Any) -> list[Any]:
-    if given is None:
-        return []
-    return list(given) if isinstance(given, list | tuple) else [given]
+    _, summaries = read_sweep(folder)
+    return summaries
 
 
 def simulate(
@@ -246,18 +318,34 @@ def simulate(
     seed: int = 0,
     profile: AnyProfile = None,
 ) -> list[Record]:
-    """Run one episode in the event-driven simulator, and return a record of each request in the
-    order of their arrival.
+    """Run one episode in the event-driven simulator.
 
-    `policy`: the name of a heuristic, the Path of a bundle, or a class or function as for
-    `evaluate`. The same seed gives all policies the same requests.
-    Raises as `evaluate`.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`.
+        policy: The name of a heuristic, the `Path` of a bundle, or a class or function as in `own`
+            of `evaluate`.
+        seed: The episode's seed. The same seed gives all policies the same requests.
+        profile: The model's profile, as for `train`.
+
+    Returns:
+        A `Record` of each request, in the order of their arrival.
+
+    Raises:
+        DrlctlError: The scenario, the policy or the profile is invalid. `evaluate` lists these
+            errors.
+
+    Example:
+        >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=3"])
+        >>> [record.placement for record in drlctl.simulate(scenario, "device-only")]
+        ['device', 'device', 'device']
     """
     chosen, measured = resolve(scenario, profile)
     if isinstance(policy, str):
         name = policy
+    elif isinstance(policy, Path):
+        name = LEARNED
     else:
-        name = LEARNED if isinstance(policy, Path) else "own"
+        name = "own"
 
     part = SimulatedPart(
         scenario=chosen,
@@ -268,44 +356,113 @@ def simulate(
         seeds=range(seed, seed + 1),
     )
     check_bundles(part)
-    decisions = build_cost_model(measured, chosen)
-    (made,) = make_part_policies(part, decisions)[name]
-    system = EventSystem(chosen, measured, split=SPLIT)
+    cost_model = build_cost_model(measured, chosen)
+    (built_policy,) = make_part_policies(part, cost_model)[name]
+
     episode = run_episode(
-        system,
-        made,
+        EventSystem(chosen, measured, split=SPLIT),
+        built_policy,
         seed,
-        fallback=QueuePrice(decisions),
+        fallback=QueuePrice(cost_model),
         rules=build_owner_rules(chosen, measured),
     )
-    records = Annotator(
-        "", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends)
-    ).make_records(episode)
+
+    annotator = Annotator("", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends))
+    records = annotator.make_records(episode)
     return sorted(records, key=lambda record: record.request_id)
 
 
 def fit(scenario: AnyScenario = "calm", *, out: str | Path = "runs") -> FitRun:
-    """Run the training job of the scenario's `[fit]` on nodes of this host, as `drlctl fit` does.
+    """Run a scenario's training job on nodes of this host, as `drlctl fit` does.
 
-    Needs the extra `train`.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`. Its
+            table `[fit]` describes the job.
+        out: The folder in which the run gets its own folder.
 
-    The run gets a folder in `out`. Raises InvalidConfig for the job, InvalidDataset for its data,
-    SystemFailure if a node fails.
+    Returns:
+        The run. It has its `folder`, and the job's summary in `jobs`.
+
+    Raises:
+        InvalidConfig: The job is invalid.
+        InvalidDataset: The job's data cannot be used.
+        MissingExtra: The extra `train` is not installed.
+        SystemFailure: A node fails.
+
+    Example:
+        >>> settings = ["fit.rounds=2", "fit.data.num_clients=1"]
+        >>> run = drlctl.fit(drlctl.load_scenario("local", settings=settings))
+        >>> run.jobs[0].rounds
+        2
     """
-    chosen = scenario if isinstance(scenario, Scenario) else load_scenario(scenario)
+    chosen = _as_scenario(scenario)
     return fitting.fit(
         chosen, [chosen.fit], root=Path(out), run_name=None, progress=ignore_progress
     )
 
 
 def load_policy(bundle: str | Path) -> Policy:
-    """The trained policy in a bundle's folder. It needs no torch. Raises InvalidBundle."""
+    """Load a trained policy. This needs no torch.
+
+    Args:
+        bundle: The policy's folder, such as the `bundle_path` that `train` returns.
+
+    Returns:
+        The policy.
+
+    Raises:
+        InvalidBundle: The folder is no bundle, or is damaged.
+
+    Example:
+        >>> drlctl.load_policy("runs/train/bundle").name
+        'learned'
+    """
     return BundlePolicy(load_bundle(Path(bundle)))
 
 
 def load_summary(run: str | Path) -> Summary:
-    """The summary of a run of `drlctl evaluate` or `drlctl demo`, from its folder.
+    """Load the summary of a run of `evaluate`, `drlctl evaluate` or `drlctl demo`.
 
-    Raises InvalidInput.
+    Args:
+        run: The run's folder.
+
+    Returns:
+        The summary, as `evaluate` returns it.
+
+    Raises:
+        InvalidInput: The folder has no results of such a run.
+
+    Example:
+        >>> name = drlctl.evaluate("calm", ["greedy"], episodes=2).run
+        >>> list(drlctl.load_summary(f"runs/{name}").policies)
+        ['greedy']
     """
     return summarise_run(open_run(Path(run)))
+
+
+def _as_scenario(scenario: AnyScenario) -> Scenario:
+    if isinstance(scenario, Scenario):
+        return scenario
+    return load_scenario(scenario)
+
+
+def _as_list(given: Any) -> list[Any]:
+    """The items of an argument that may be None, a single item, or a list or tuple."""
+    if given is None:
+        return []
+    return list(given) if isinstance(given, list | tuple) else [given]
+
+
+def _format_setting(value: float | str) -> str:
+    """A value as `--set` takes it. TOML writes booleans in lower case."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _list_trainings(own: Mapping[str, Any] | None) -> dict[str, list[OwnPolicy]]:
+    """For each name, a list with one policy per training seed. Paths become strings."""
+    if not own:
+        return {}
+    return {
+        name: [policy if callable(policy) else str(policy) for policy in _as_list(given)]
+        for name, given in own.items()
+    }

@@ -1,3 +1,1 @@
-"""The client of a device: it prepares the inputs of applications, sends them, and reads the
-responses.
-"""
+"""The client of a device, which prepares and sends requests, and reads their responses."""

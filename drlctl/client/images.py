@@ -1,5 +1,7 @@
-"""Conversion of a drawn digit to a model's input: grey, bright ink on dark, cropped to the ink,
-padded, resized and smoothed.
+"""Conversion of a drawn digit to a model's input.
+
+The image becomes grey, with bright ink on dark. It is then cropped to the ink, padded, resized and
+smoothed.
 """
 
 from __future__ import annotations
@@ -16,9 +18,9 @@ from drlctl.runtime.messages import TensorSpec
 INK_FRACTION = 0.25
 """Pixels brighter than this share of the brightest count as ink."""
 SMOOTH_FRACTION = 1 / 16
-"""Standard deviation of the smoothing, as a share of the side: half a pixel of the 8x8 scans in the
-training data of the digits model.
+"""Standard deviation of the smoothing, as a share of the side.
 
+That is half a pixel of the 8x8 scans in the training data of the digits model.
 Source: measured on digits printed in 11 fonts: 92 of 110 correct with smoothing, 74 without.
 """
 
@@ -37,9 +39,11 @@ def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.nd
             f" {spec.dtype}{list(spec.shape)}; use --no-ink, or ink=False"
         )
 
-    grey = ImageOps.autocontrast(
-        convert_image(source, "L") if isinstance(source, Image.Image) else read_image(source, "L")
-    )
+    if isinstance(source, Image.Image):
+        grey = convert_image(source, "L")
+    else:
+        grey = read_image(source, "L")
+    grey = ImageOps.autocontrast(grey)
     if _border_is_bright(np.asarray(grey)):
         grey = ImageOps.invert(grey)
 

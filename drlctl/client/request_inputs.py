@@ -16,7 +16,7 @@ from PIL import Image
 from drlctl.client.images import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
-from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, decode_text, tokenize
+from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, Tokens, decode_text, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.media.images import (
     MAX_PIXELS,
@@ -72,24 +72,25 @@ class RequestInput(msgspec.Struct, frozen=True):
 def to_input(
     data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False
 ) -> RequestInput:
-    """The input of a request to the model.
+    """Convert a caller's data to the input of a request.
 
-    `index`: the example to take from a file of arrays. `ink`: prepare an image as a drawing; None:
-    if the model was trained on `digits`.
-    `bgr`: the channels of a camera's array are in OpenCV's order.
-    Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit,
-    and InvalidInput for a wrong index.
+    Args:
+        data: The caller's data.
+        manifest: The model.
+        index: The example to take from a file of arrays.
+        ink: Prepare an image as a drawing. With None, that is done if the model was trained on
+            `digits`.
+        bgr: The channels of a camera's array are in OpenCV's order.
+
+    Raises:
+        InvalidDataset: A file cannot be read.
+        InvalidTensor: The data do not fit the model.
+        InvalidInput: The index is out of range.
     """
     if manifest.text is not None and (texts := _find_texts(data)):
-        tokens = tokenize(manifest.text, texts, manifest.own_inputs)
-        notes = (
-            (f"the text was truncated to {tokens.tensors[0].size} tokens",)
-            if tokens.is_truncated
-            else ()
-        )
-        return RequestInput(tokens.tensors, notes=notes, is_text=True)
+        return _from_tokens(tokenize(manifest.text, texts, manifest.own_inputs))
 
-    is_drawing = takes_drawing(manifest, ink)
+    is_drawing = takes_drawing(manifest, ink=ink)
     # For a model whose only input is text, a str is that text. For all others it is a path.
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
@@ -98,53 +99,26 @@ def to_input(
             "`bgr` is for a camera's array, but a file or a PIL image knows the order of its"
             " colours"
         )
+
     if isinstance(data, bytes | bytearray | memoryview):
-        return _from_content(bytes(data), manifest, is_drawing)
+        return _from_content(bytes(data), manifest, is_drawing=is_drawing)
     if isinstance(data, str | os.PathLike):
-        return _from_file(Path(data), manifest, index, is_drawing)
+        return _from_file(Path(data), manifest, index, is_drawing=is_drawing)
     if isinstance(data, Image.Image):
-        return _from_image(data, manifest, is_drawing)
-    if isinstance(data, Mapping):
-        by_name = {str(name): tensor for name, tensor in data.items()}
-    else:
-        by_name = {"input": data}
-    given = order_inputs(by_name, manifest.input_names, "the request")
-    first = _as_array(given[0])
-    if manifest.images is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
-        if is_file_array(first, manifest):
-            return _from_content(first.tobytes(), manifest, is_drawing)
-        if _is_frame(first, manifest):
-            # The quick way needs three channels in both the frame [H, W, C] and the model's input
-            # [1, C, H, W].
-            if (
-                first.shape[2:] == manifest.input.shape[1:2] == (3,)
-                and 0 < first.size <= 3 * MAX_PIXELS
-                and not is_drawing
-            ):
-                return _from_colours(first, manifest, bgr)
-            return _from_image(_to_image(first, bgr), manifest, is_drawing)
-    if bgr:
-        raise InvalidTensor(
-            "`bgr` is for a camera's array, uint8[height, width, 3], and a model of images; got"
-            f" {_describe(first)}"
-        )
-    return RequestInput(
-        [
-            _fit_tensor(*each, manifest)
-            for each in zip(given, _choose_types(manifest, first), strict=True)
-        ]
-    )
+        return _from_image(data, manifest, is_drawing=is_drawing)
+    return _from_arrays(data, manifest, is_drawing=is_drawing, bgr=bgr)
 
 
-def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None) -> bool:
-    """Whether an event loop may call `to_input` itself, because that only reads a small JPEG file's
-    header or copies small tensors.
+def is_quick_to_convert(data: Data, manifest: Manifest, *, ink: bool | None = None) -> bool:
+    """Whether an event loop may call `to_input` itself.
+
+    It may if that only reads a small JPEG file's header, or copies small tensors.
     """
     if isinstance(data, bytes | bytearray):
         return (
             len(data) <= QUICK_JPEG_BYTES
             and data.startswith(b"\xff\xd8")
-            and not takes_drawing(manifest, ink)
+            and not takes_drawing(manifest, ink=ink)
         )
 
     tensors = list(data.values()) if isinstance(data, dict) else [data]
@@ -169,9 +143,10 @@ def is_file_array(array: np.ndarray, manifest: Manifest) -> bool:
     )
 
 
-def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
-    """Whether an image is prepared as a drawing: `ink`, or if that is None, whether the model was
-    trained on `digits`.
+def takes_drawing(manifest: Manifest, *, ink: bool | None) -> bool:
+    """Whether an image is prepared as a drawing.
+
+    `ink` decides that. If it is None, only models that were trained on `digits` take drawings.
     """
     if ink is None:
         return manifest.dataset == DRAWINGS
@@ -182,9 +157,7 @@ def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
 
 
 def _find_texts(data: Data) -> list[str]:
-    """The text or the pair of texts in the data for a model with a tokenizer; none if they are
-    tokens.
-    """
+    """The text or pair of texts for a model with a tokenizer; empty if the data are tokens."""
     if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
         data = read_file(Path(data)).tobytes()
     if isinstance(data, bytes | bytearray | memoryview):
@@ -209,10 +182,17 @@ def _find_texts(data: Data) -> list[str]:
     return [arrays[name].item() for name in fields]
 
 
+def _from_tokens(tokens: Tokens) -> RequestInput:
+    if not tokens.is_truncated:
+        return RequestInput(tokens.tensors, is_text=True)
+    note = f"the text was truncated to {tokens.tensors[0].size} tokens"
+    return RequestInput(tokens.tensors, notes=(note,), is_text=True)
+
+
 # ---------------------------------------------------------------- files
 
 
-def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> RequestInput:
+def _from_file(path: Path, manifest: Manifest, index: int, *, is_drawing: bool) -> RequestInput:
     if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
         return _from_sound(path, manifest)
     if not is_array_file(path):
@@ -237,7 +217,7 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
     return RequestInput([np.asarray(column[index]) for column in columns], notes=notes)
 
 
-def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> RequestInput:
+def _from_content(content: bytes, manifest: Manifest, *, is_drawing: bool) -> RequestInput:
     """The input for the bytes of a sound or image file."""
     if manifest.sampling_rate_hz:
         return _from_sound(content, manifest)
@@ -248,8 +228,9 @@ def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> Reque
 
 
 def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
-    """The input for a sound file: all its samples if the model takes any number of them, else as
-    many as the model takes.
+    """The input for a sound file.
+
+    It has all samples if the model takes that number of them, and else as many as the model takes.
     """
     samples = read_samples(file, manifest.sampling_rate_hz)
     whole = (*manifest.input.shape[:-1], len(samples))
@@ -280,7 +261,7 @@ def _from_image_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
     )
 
 
-def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
+def _from_image(image: Image.Image, manifest: Manifest, *, is_drawing: bool) -> RequestInput:
     """An image in memory is resized here, as nodes resize a PNG file.
 
     It is sent as pixels, uint8 [1, C, H, W].
@@ -293,7 +274,18 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
     return RequestInput([pixels], upright.size, _describe_crop(manifest.frame, *upright.size))
 
 
-def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
+def _from_frame(
+    frame: np.ndarray, manifest: Manifest, *, is_drawing: bool, bgr: bool
+) -> RequestInput:
+    """The input for a camera's frame, uint8 [H, W] or [H, W, C]."""
+    # The quick way needs three channels in both the frame and the model's input [1, C, H, W].
+    has_three_channels = frame.shape[2:] == manifest.input.shape[1:2] == (3,)
+    if has_three_channels and 0 < frame.size <= 3 * MAX_PIXELS and not is_drawing:
+        return _from_colours(frame, manifest, bgr=bgr)
+    return _from_image(_to_image(frame, bgr=bgr), manifest, is_drawing=is_drawing)
+
+
+def _from_colours(frame: np.ndarray, manifest: Manifest, *, bgr: bool) -> RequestInput:
     """The input for a colour frame, uint8 [H, W, 3].
 
     It is resized without copies at its full size.
@@ -310,15 +302,13 @@ def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestIn
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
-    """Whether an array is an image as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4
-    channels.
-    """
-    return array.ndim == 2 or (
-        array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:]
-    )
+    """Whether an array is a camera's image: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
+    if array.ndim != 3:
+        return array.ndim == 2
+    return array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:]
 
 
-def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
+def _to_image(frame: np.ndarray, *, bgr: bool) -> Image.Image:
     if frame.ndim == 2 or frame.shape[2] == 1:
         return Image.fromarray(frame.reshape(frame.shape[:2]))
     image = Image.fromarray(frame)
@@ -347,9 +337,37 @@ def _check_takes_images(manifest: Manifest, given: str, form: str = "the arrays"
 # ---------------------------------------------------------------- arrays
 
 
+def _from_arrays(
+    data: ArrayLike | Mapping[str, ArrayLike], manifest: Manifest, *, is_drawing: bool, bgr: bool
+) -> RequestInput:
+    """The input for the model's own tensors, or for an array with an image file or a frame."""
+    if isinstance(data, Mapping):
+        by_name = {str(name): tensor for name, tensor in data.items()}
+    else:
+        by_name = {"input": data}
+    given = order_inputs(by_name, manifest.input_names, "the request")
+    first = _as_array(given[0])
+
+    if manifest.images is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
+        if is_file_array(first, manifest):
+            return _from_content(first.tobytes(), manifest, is_drawing=is_drawing)
+        if _is_frame(first, manifest):
+            return _from_frame(first, manifest, is_drawing=is_drawing, bgr=bgr)
+    if bgr:
+        raise InvalidTensor(
+            "`bgr` is for a camera's array, uint8[height, width, 3], and a model of images; got"
+            f" {_describe(first)}"
+        )
+
+    pairs = zip(given, _choose_types(manifest, first), strict=True)
+    return RequestInput([_fit_tensor(tensor, own, manifest) for tensor, own in pairs])
+
+
 def _choose_types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
-    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has
-    the pixels of an image.
+    """The types of the tensors that a request carries, which are usually the model's own inputs.
+
+    They are the tensors at partition point 0 if the model has no inputs of its own, or if the
+    first array has the pixels of an image.
     """
     are_pixels = (
         manifest.images is not None
@@ -379,9 +397,8 @@ def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     """A copy of the tensor as a message carries it. A batch axis of one may be missing."""
     tensor = _as_array(data)
     may_be_pixels = hasattr(data, "dtype") or manifest.images is not None
-    fitted = _convert_dtype(
-        tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels
-    )
+    batched = tensor if own.allows(tensor.shape) else tensor[None]
+    fitted = _convert_dtype(batched, own, may_be_pixels=may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
         if manifest.images is None:
             hint = ""
@@ -393,7 +410,7 @@ def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     return to_message(fitted)
 
 
-def _convert_dtype(tensor: np.ndarray, own: TensorType, may_be_pixels: bool) -> np.ndarray:
+def _convert_dtype(tensor: np.ndarray, own: TensorType, *, may_be_pixels: bool) -> np.ndarray:
     """A copy. Floats get the input's precision, and integers its width if they fit.
 
     Integers that `may_be_pixels` do not become floats, because the model would get them without its

@@ -1,4 +1,4 @@
-"""The response to a request, read from the model's outputs, and the errors of requests without one."""
+"""The response to a request, read from the model's outputs, and the errors of failed requests."""
 
 from __future__ import annotations
 
@@ -42,13 +42,23 @@ class FoundObject(msgspec.Struct, frozen=True):
     """Index of its class among the network's outputs."""
     probability: float
     corners: tuple[float, ...]
-    """x1, y1, x2, y2 in pixels of the image that was sent, from its top left corner when it is
-    upright.
+    """x1, y1, x2, y2 in pixels of the image that was sent.
+
+    They count from the top left corner of the upright image.
     """
 
 
 class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """The response to one request. It compares by identity, so compare its fields instead."""
+    """The response to one request. It compares by identity, so compare its fields instead.
+
+    Example:
+        >>> with drlctl.Client() as client:
+        ...     response = client.infer("seven.png", exact=True)
+        >>> response.prediction, response.model, response.exact
+        ('7', 'digits-cnn', True)
+        >>> response.classes[0].name, len(response.classes)
+        ('7', 5)
+    """
 
     prediction: str | None
     """Name of the predicted class. None unless the model is a classifier."""
@@ -70,10 +80,9 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     exact: bool
     """Whether the full model computed the response from this input, without any lossy technique."""
     produced_by: str
-    """`full model`, or the lossy techniques, such as `int8-160, webp30`, `exit 0` or
-    `cache-similar`.
+    """`full model`, or the lossy techniques that produced the response.
 
-    Empty if there is no response.
+    Examples are `int8-160, webp30`, `exit 0` and `cache-similar`. Empty if there is no response.
     """
     version: str
     """The version of `model`, which is the same on all nodes that ran the request."""
@@ -97,21 +106,34 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
             raise AttributeError(f"an InferenceResponse has no attribute {name!r}{successor}")
 
     def __repr__(self) -> str:
-        found = ", ".join(
-            f"{one.name} {one.probability:.0%}"
-            for one in (self.classes or self.objects)[:NUM_CLASSES]
-        )
-        shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
+        found = self.classes or self.objects
+        if found:
+            content = ", ".join(f"{one.name} {one.probability:.0%}" for one in found[:NUM_CLASSES])
+        else:
+            content = str({name: tensor.shape for name, tensor in self.tensors.items()})
         return (
-            f"<InferenceResponse {found or shapes}; {self.outcome.status} after"
+            f"<InferenceResponse {content}; {self.outcome.status} after"
             f" {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
         )
 
 
 class RequestFailed(DrlctlError):
-    """The request failed. `response.outcome` has the status, the decision and the timings.
+    """The request failed.
 
-    It is also an InvalidInput if the device rejected the input, and a PeerLost if a node was lost.
+    The error is also an InvalidInput if the device rejected the input, and a PeerLost if a node was
+    lost.
+
+    Args:
+        response: Becomes the attribute `response`. Its `outcome` has the status, the decision and
+            the timings.
+
+    Example:
+        >>> with drlctl.Client() as client:
+        ...     try:
+        ...         client.infer("seven.png", deadline_s=1e-6)
+        ...     except drlctl.RequestFailed as error:
+        ...         print(error.response.outcome.status)
+        deadline
     """
 
     def __init__(self, response: InferenceResponse) -> None:
@@ -123,8 +145,17 @@ class RequestFailed(DrlctlError):
 
 
 class DeadlineMissed(RequestFailed, TimeoutError):
-    """The request missed the caller's deadline or the site's timeout, or was dropped because it
-    would have.
+    """The request missed the caller's deadline or the site's timeout.
+
+    A request that was dropped because it would have missed them raises this error too.
+
+    Example:
+        >>> with drlctl.Client() as client:
+        ...     try:
+        ...         client.infer("seven.png", deadline_s=1e-6)
+        ...     except drlctl.DeadlineMissed:
+        ...         print("too late")
+        too late
     """
 
 
@@ -132,6 +163,15 @@ class Overloaded(RequestFailed):
     """A node was at capacity, or its queue was too long for the deadline.
 
     Reduce the load, or retry later.
+
+    Example:
+        >>> import time
+        >>> with drlctl.Client() as client:
+        ...     try:
+        ...         response = client.infer("seven.png")
+        ...     except drlctl.Overloaded:
+        ...         time.sleep(1)
+        ...         response = client.infer("seven.png")
     """
 
 
@@ -160,37 +200,47 @@ def read_response(
     outputs: Sequence[np.ndarray],
     manifest: Manifest,
     sent: RequestInput,
-    emulated: bool,
     *,
+    emulated: bool,
     has_objects: WantsObjects = False,
     omitted: OmittedOutputs = (),
 ) -> InferenceResponse:
-    """The response in a device's message.
+    """Make the response from a device's reply.
 
-    Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
+    Args:
+        outcome: How the request has ended.
+        outputs: The tensors in the reply.
+        manifest: The version of the model for which the request was prepared.
+        sent: The request's input.
+        emulated: Whether the device's times are emulated.
+        has_objects: Whether the reply has a detector's objects in place of its outputs. With
+            "all", their boxes are not clipped to the image.
+        omitted: The indices of the outputs that the request has not asked for.
 
-    `has_objects`: whether the message has a detector's objects in place of its outputs.
+    Raises:
+        RequestFailed: The request has failed.
+        MalformedMessage: The reply does not fit the model.
     """
-    is_read = outcome.status in ANSWERED and bool(outputs)
+    is_answered = outcome.status in ANSWERED
+    has_outputs = is_answered and bool(outputs)
+    has_boxes = has_outputs and bool(manifest.reading.boxes)
     try:
+        computed_on = ""
+        if outcome.reused == "no":
+            computed_on = _describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends)
+
         response = InferenceResponse(
-            prediction=manifest.classes[outcome.prediction]
-            if outcome.prediction is not None
-            else None,
+            prediction=None if outcome.prediction is None else manifest.classes[outcome.prediction],
             confidence=outcome.confidence,
-            classes=_list_most_likely(outputs, manifest) if is_read else (),
-            objects=_read_objects(outputs, manifest, sent, has_objects)
-            if is_read and manifest.reading.boxes
-            else (),
+            classes=_list_most_likely(outputs, manifest) if has_outputs else (),
+            objects=_read_objects(outputs, manifest, sent, has_objects) if has_boxes else (),
             tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
             notes=sent.notes,
             model=manifest.model,
-            exact=outcome.status in ANSWERED and not outcome.losses,
-            produced_by=(outcome.losses or "full model") if outcome.status in ANSWERED else "",
+            exact=is_answered and not outcome.losses,
+            produced_by=_describe_techniques(outcome) if is_answered else "",
             version=manifest.version,
-            computed_on=_describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends)
-            if outcome.reused == "no"
-            else "",
+            computed_on=computed_on,
             emulated=emulated,
             outcome=outcome,
         )
@@ -199,9 +249,14 @@ def read_response(
             f"the device's response does not fit the outputs of {manifest.model}: {exc}"
         ) from exc
 
-    if outcome.status not in ANSWERED:
+    if not is_answered:
         raise _ERRORS[outcome.status](response)
     return response
+
+
+def _describe_techniques(outcome: Outcome) -> str:
+    """The lossy techniques that produced a response, or "full model" if there were none."""
+    return outcome.losses or "full model"
 
 
 @lru_cache(maxsize=256)
@@ -209,25 +264,27 @@ def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tupl
     """The tiers that computed the response, as text. The tiers after an early exit are left out."""
     if decision is None or exit is None:
         return ""
+
     end = exit_ends[exit]
-    p, q = decision.cuts
-    return describe_placement(
-        replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends
-    )
+    device_end, edge_end = decision.cuts
+    carried_out = replace(decision, cuts=(min(device_end, end), min(edge_end, end)), exit=exit)
+    return describe_placement(carried_out, exit_ends)
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
     """The classes or labels of a response, the most likely first."""
-    shares = read_class_probabilities(manifest, outputs)
-    if shares is None:
+    probabilities = read_class_probabilities(manifest, outputs)
+    if probabilities is None:
         return ()
+
     if manifest.prediction_type == LABELS:
-        count = int(np.count_nonzero(shares >= MIN_LABEL_PROBABILITY))
+        count = int(np.count_nonzero(probabilities >= MIN_LABEL_PROBABILITY))
     else:
         count = NUM_CLASSES
-    best = (-shares).argsort(kind="stable")[:count]
+
+    best = (-probabilities).argsort(kind="stable")[:count]
     names = map(manifest.classes.__getitem__, best.tolist())
-    return tuple(map(ClassScore, names, shares[best].tolist()))
+    return tuple(map(ClassScore, names, probabilities[best].tolist()))
 
 
 def _read_objects(
@@ -235,7 +292,7 @@ def _read_objects(
 ) -> tuple[FoundObject, ...]:
     """The objects that a detector has found in an image.
 
-    A batch of several has only its tensors.
+    The result is empty for a batch of several images, whose response has only the tensors.
     """
     image = sent.tensors[0]
     if sent.image_size is None and len(image) != 1:
@@ -258,16 +315,18 @@ def _read_objects(
 
     names = dict(enumerate(manifest.classes))
     return tuple(
-        FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box))
-        for *box, kind, share in found.tolist()
+        FoundObject(names.get(int(number), str(int(number))), int(number), probability, tuple(box))
+        for *box, number, probability in found.tolist()
     )
 
 
 def _name_outputs(
     outputs: Sequence[np.ndarray], manifest: Manifest, omitted: OmittedOutputs
 ) -> dict[str, np.ndarray]:
+    """The outputs by name, without the omitted ones. Outputs of text are decoded."""
     pairs = zip(manifest.output_names, outputs, strict=False)
     named = dict(pair for index, pair in enumerate(pairs) if index not in omitted)
+
     for own in manifest.own_outputs:
         if own.dtype == TEXT and own.name in named:
             named[own.name] = to_texts(named[own.name])

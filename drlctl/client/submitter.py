@@ -1,5 +1,4 @@
-"""Submission of a client's requests: their options, their preparation for a model, and the
-connection to the device.
+"""A client's requests: their options, their preparation, and the connection to the device.
 
 `Client` and `AsyncClient` (client.py) take these steps of a Submitter for each request:
     model      get the description of the model, from the cache or from the device
@@ -46,20 +45,21 @@ DEADLINE_S = 2.0
 NUM_VERSIONS = 8
 """Number of model versions whose descriptions a client keeps."""
 ASK_AGAIN_S = 1.0
-"""Shortest time between two queries for the device's current version, unless an outcome names a new
-one.
-"""
+"""Shortest time between two queries for the device's version, unless an outcome names a new one."""
 
 
 class RequestOptions(TypedDict, total=False):
     """The keyword arguments of `infer` and `infer_batch`. All are optional."""
 
     model: str
-    """One of the device's models; by default the one that was its first when the client connected.
+    """One of the device's models.
+
+    By default it is the one that was the device's first when the client connected.
     """
     version: str
-    """Pin the model version, and fail if it is not served; by default the client follows the
-    device's releases.
+    """Pin the model version, and fail if it is not served.
+
+    By default the client follows the device's releases.
     """
     deadline_s: Positive | None
     """A hard deadline, from the call until the device has the response.
@@ -79,14 +79,15 @@ class RequestOptions(TypedDict, total=False):
     tenant: str
     """The tenant whose quota the request uses; by default the first."""
     max_similarity: Fraction
-    """Privacy limit (SSIM, 0 to 1): how well the image may be reconstructed from what leaves the
-    device.
+    """The privacy limit, as an SSIM from 0 to 1.
 
-    With 0, nothing leaves it.
+    It says how well the image may be reconstructed from what leaves the device. With 0, nothing
+    leaves it.
     """
     decision: str
-    """Force a decision, such as 'int8 x1 d2-e5' (variant, exit, partition points); by default the
-    policy decides.
+    """Force a decision, such as 'int8 x1 d2-e5' (variant, exit, partition points).
+
+    By default the policy decides.
     """
     exact: bool
     """Require an exact response, even if the site allows lossy optimisations.
@@ -115,8 +116,9 @@ class RequestOptions(TypedDict, total=False):
     index: int
     """The example to take from a file of arrays."""
     ink: bool | None
-    """Prepare an image as a drawing of a digit; by default only for models of the data set
-    `digits`.
+    """Prepare an image as a drawing of a digit.
+
+    By default that is done only for models of the data set `digits`.
     """
 
 
@@ -157,7 +159,7 @@ class PreparedRequest(msgspec.Struct, frozen=True):
             *reply,
             self.model.manifest,
             self.input,
-            self.model.emulated,
+            emulated=self.model.emulated,
             has_objects=self.submit.wants_objects,
             omitted=self.submit.omitted,
         )
@@ -215,15 +217,14 @@ def prepare_request(
     if sent.is_text and not wants_tensors:
         wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
     omitted = _list_omitted(manifest, wanted) if wanted else ()
+    grace_s = 0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s)
     try:
         submit = Submit(
             request_id=0,
             model=manifest.model,
             version=manifest.version,
             deadline_s=options.get("deadline_s") or model.deadline_s,
-            grace_s=0.0
-            if options.get("deadline_s")
-            else max(0.0, model.timeout_s - model.deadline_s),
+            grace_s=grace_s,
             decision=decision,
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
@@ -338,8 +339,9 @@ class Submitter:
 
     @contextmanager
     def count_refusal(self) -> Iterator[None]:
-        """Count an InvalidInput in the device's health, by sending an empty request, which it
-        refuses.
+        """Count an InvalidInput of the block in the device's health.
+
+        For that, it sends an empty request, which the device refuses.
         """
         try:
             yield
@@ -442,11 +444,9 @@ class Submitter:
         with Context(self._keys) as context, Session(context, address) as session:
             status = session.status()
             first = get_served_model(status, address)
-            for model in (
-                status.models
-                if name.startswith(HASH_PREFIX)
-                else {name or first}.intersection(status.models)
-            ):
+            is_hash = name.startswith(HASH_PREFIX)
+            candidates = status.models if is_hash else {name or first}.intersection(status.models)
+            for model in candidates:
                 manifest = fetch_manifest(session, model)
                 if name in ("", model, manifest.source_hash):
                     return ServedModel(

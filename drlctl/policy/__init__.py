@@ -1,3 +1,1 @@
-"""The policies that decide on a device: bundles, rules, classes and agents, with drift and the
-fallback.
-"""
+"""The policies that decide on a device, with drift detection and the fallback."""

@@ -3,19 +3,21 @@
 `PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
 
 A bundle is a trained network with the cost model of its candidate decisions, the action set. A
-named policy is a rule, class or agent that decides in place of that network. Drift means that the
-measured times or loads are far from those that the policy expects.
+named policy is a heuristic, class or agent that decides in place of that network. Drift means that
+the measured times or loads are far from those that the policy expects.
 
-    a bundle's network            decides in the node's process; during drift the fallback decides
-                                  in its place
-    a named rule                  decides in the node's process, also during drift
-    a class or agent (named policies)   decides in a process of its own, also during drift
+    policy                decides in               during drift
+    a bundle's network    the node's process       the fallback decides in its place
+    a heuristic           the node's process       it keeps deciding
+    a class or agent      a process of its own     it keeps deciding
 
-The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
-The fallback is a DriftWatch. It compares the device's reports with the cost model, and decides by
-the queue price when it is called. The queue price is a rule that minimises a request's predicted
-cost plus a price for delaying later requests. An `Allowance` says which lossy choices the owner
-permits. These are variants, exits and codecs that can change a response.
+The fallback also decides a request for which a policy fails, is late, or chooses what is not
+allowed. The fallback is a DriftWatch. It compares the device's reports with the cost model, and
+decides by the queue price when it is called. The queue price is a heuristic that minimises a
+request's predicted cost plus a price for delaying later requests.
+
+An `Allowance` says which lossy choices the owner permits. These are variants, exits and codecs that
+can change a response. A degraded decision is one that only graceful degradation permits.
 """
 
 from __future__ import annotations
@@ -51,16 +53,24 @@ from drlctl.runtime.node.config import NodeConfig
 
 log = logging.getLogger(__name__)
 
-NUM_RECENT, MAX_FAILED = 50, 4
-"""The device reports a policy that has failed for more than MAX_FAILED of its last NUM_RECENT
-requests.
-"""
+NUM_RECENT = 50
+"""Number of recent requests over which a policy's failures are counted."""
+MAX_FAILED = 4
+"""The device reports a policy that has failed for more of its recent requests than this."""
 
 
 class RunningPolicy:
     """The policy of one model, with its fallback.
 
     It implements DevicePolicy (runtime/core/policy.py).
+
+    Args:
+        policy: The released policy.
+        max_drift: The factor between measured and expected times at which drift begins.
+        named_policy: The policy that decides in place of the bundle's network, if there is one.
+
+    Raises:
+        InvalidProfile: Every decision uses the edge.
     """
 
     def __init__(
@@ -69,10 +79,6 @@ class RunningPolicy:
         max_drift: float = MAX_DRIFT,
         named_policy: NamedPolicy | NamedPolicyProcess | None = None,
     ) -> None:
-        """`named_policy`: None if the bundle's network chooses.
-
-        Raises InvalidProfile if every decision uses the edge.
-        """
         self.digest = policy.digest
         self.decisions = policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
@@ -100,9 +106,13 @@ class RunningPolicy:
     ) -> None:
         """Choose only what `allowance` permits.
 
-        A class or agent keeps its action set; the fallback replaces forbidden choices.
+        A class or agent keeps its action set, and the fallback replaces its forbidden choices.
 
-        The network and the fallback also assume `rates`. A named policy keeps those of the build.
+        Args:
+            manifest: The model.
+            allowance: The lossy choices that the owner permits.
+            rates: How often cascades escalate, as the device has measured it. The network and the
+                fallback assume these rates. A named policy keeps those of the model's build.
         """
         if allowance != self._allowance:
             self._follow_allowance(manifest, allowance)
@@ -110,31 +120,31 @@ class RunningPolicy:
 
     def _follow_allowance(self, manifest: Manifest, allowance: Allowance) -> None:
         self._allowance = allowance
-        errors = zip(
-            self._policy.cost_model.decisions,
-            self._policy.cost_model.mean("expected_error"),
-            strict=True,
-        )
+
+        cost_model = self._policy.cost_model
+        errors = zip(cost_model.decisions, cost_model.mean("expected_error"), strict=True)
         self._degraded = {
-            each: error
-            for each, error in errors
-            if allowance.classify(manifest, each) == LossLevel.DEGRADED
+            decision: error
+            for decision, error in errors
+            if allowance.classify(manifest, decision) == LossLevel.DEGRADED
         }
 
-        # The policy needs a choice that is no longer allowed, so the device replaces its decisions.
+        # InvalidInput means that the policy needs a choice that is no longer allowed. The device
+        # then replaces the policy's decisions.
         with suppress(InvalidInput):
-            action_set = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
-            present = self.fallback.given
-            if (action_set.decisions, action_set.loss_levels) != (
-                present.decisions,
-                present.loss_levels,
-            ):
-                self.fallback = DriftWatch(action_set, self._max_drift)
-                if isinstance(self._named_policy, NamedPolicy):
-                    self._named_policy = NamedPolicy(
-                        self._policy.policy_spec,
-                        *_list_for_named_policy(self._policy, manifest, allowance),
-                    )
+            self._restrict_action_set(manifest, allowance)
+
+    def _restrict_action_set(self, manifest: Manifest, allowance: Allowance) -> None:
+        """Rebuild the fallback, and a heuristic, if the allowance changes their action set."""
+        new = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
+        old = self.fallback.given
+        if new.decisions == old.decisions and new.loss_levels == old.loss_levels:
+            return
+
+        self.fallback = DriftWatch(new, self._max_drift)
+        if isinstance(self._named_policy, NamedPolicy):
+            all_decisions, action_set = _list_for_named_policy(self._policy, manifest, allowance)
+            self._named_policy = NamedPolicy(self._policy.policy_spec, all_decisions, action_set)
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
@@ -154,16 +164,18 @@ class RunningPolicy:
 
         The policy gets new speeds now, so that the next request need not wait for them.
         """
-        speeds = self.fallback.speeds
+        old_speeds = self.fallback.speeds
         self.fallback.read(report, at_s)
-        if self.fallback.speeds != speeds:
-            try:
-                if self._named_policy is None:
-                    self._refit_network()
-                else:
-                    self._named_policy.follow(self.fallback.speeds)
-            except Exception as exc:  # noqa: BLE001  # the next decision tries it again
-                self._count_error(exc)
+        if self.fallback.speeds == old_speeds:
+            return
+
+        try:
+            if self._named_policy is None:
+                self._refit_network()
+            else:
+                self._named_policy.follow(self.fallback.speeds)
+        except Exception as exc:  # noqa: BLE001  # the next decision tries it again
+            self._count_error(exc)
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
         """Keep an outcome for the named policy, which gets it before its next decision."""
@@ -172,6 +184,7 @@ class RunningPolicy:
 
     @np.errstate(all="ignore")  # policies check their results
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
+        """The decision for a request, and who has made it. Raises whatever the policy raises."""
         watch = self.fallback
         if self._named_policy is not None:
             decision = self._named_policy.decide(observation, watch.speeds)
@@ -183,40 +196,45 @@ class RunningPolicy:
                 )
             return decision, "policy"
 
-        # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
-        # The fallback decides no tau.
-        if watch.beyond and not (observation.job is not None and observation.job.tau_due):
+        # `beyond` has the tiers, links and other parts whose drift is beyond the limit. The
+        # fallback cannot choose a training job's tau, so the network decides whenever one is due.
+        is_tau_due = observation.job is not None and observation.job.tau_due
+        if watch.beyond and not is_tau_due:
             return watch(observation), "drift"
 
-        # The speeds, rates or allowed decisions have changed.
+        # The fallback has a new cost model after a change of speeds, rates or allowed decisions.
         if self._network.bundle.manifest.cost_model is not watch.cost_model:
             self._refit_network()
         return self._network.decide(observation), "policy"
 
     def _find_max_error(self, observation: Observation) -> float:
         """The largest error of a degraded decision in the action mask; negative if it has none."""
-        rule = self.fallback.rule
-        (allowed,) = rule.predictor.find_allowed(RawState.from_observation(observation))
-        return max(
-            self._degraded.get(each, -1.0) for each in itertools.compress(rule.decisions, allowed)
-        )
+        heuristic = self.fallback.rule
+        (mask,) = heuristic.predictor.find_allowed(RawState.from_observation(observation))
+        allowed = itertools.compress(heuristic.decisions, mask)
+        return max(self._degraded.get(decision, -1.0) for decision in allowed)
 
     def _refit_network(self) -> None:
+        """Give the network the fallback's cost model. A recent network that has it is reused."""
         cost_model = self.fallback.cost_model
-        known = (
-            each for each in self._recent_networks if each.bundle.manifest.cost_model is cost_model
-        )
-        network = next(known, None)
-        if network is None:
-            network = BundlePolicy(self._network.bundle.replace_cost_model(cost_model))
-            self._recent_networks.append(network)
-        self._network = network
+        for network in self._recent_networks:
+            if network.bundle.manifest.cost_model is cost_model:
+                self._network = network
+                return
+
+        self._network = BundlePolicy(self._network.bundle.replace_cost_model(cost_model))
+        self._recent_networks.append(self._network)
 
     def _count_error(self, error: Exception) -> Reason:
+        """Record a failure of the policy, and return the reason why the fallback decides.
+
+        The failure is logged unless another recent request has failed too.
+        """
         text = f"the policy for {self.fallback.cost_model.model} fails: {error}"[:MAX_ERROR_CHARS]
         if not any(self._errors):
             log.warning("%s", text)
         self._errors.append(text)
+
         if isinstance(error, TimeoutError):
             return "late_decision"
         if isinstance(error, InvalidDecision):
@@ -241,23 +259,39 @@ class PolicyLoader:
         manifest: Manifest,
         max_drift: float,
         allowance: Allowance = DEFAULT_ALLOWANCE,
+        *,
         measured_power: ComputePower | None = None,
     ) -> RunningPolicy:
-        """Make a released policy ready.
+        """Make a released policy ready. One that is already running keeps its state.
 
-        One that runs already keeps its state. Raises DrlctlError.
+        Args:
+            policy_spec: The name of the heuristic, class or agent that decides. It is empty if the
+                bundle's network decides.
+            files: The contents of the policy's files.
+            manifest: The model that the policy is for.
+            max_drift: The factor between measured and expected times at which drift begins.
+            allowance: The lossy choices that the owner permits.
+            measured_power: If given, it replaces the power of computing in the policy's cost model.
+
+        Raises:
+            DrlctlError: The policy is damaged, is not allowed on this device, or is for another
+                model.
         """
         key = (policy_spec, *files, manifest.version, max_drift, allowance)
         policy = open_policy(policy_spec, files)
         if measured_power is not None:
             policy = policy.change_costs(compute_power=measured_power)
-        running = self._running.get(key) or self._start(policy, manifest, max_drift, allowance)
-        self._running[key] = running
+
+        running = self._running.get(key)
+        if running is None:
+            running = self._start(policy, manifest, max_drift, allowance)
+            self._running[key] = running
         return running
 
     def _start(
         self, policy: ModelPolicy, manifest: Manifest, max_drift: float, allowance: Allowance
     ) -> RunningPolicy:
+        """Check a policy against its model, and start it."""
         if policy.cost_model.model != manifest.model:
             raise InvalidBundle(
                 f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}"
@@ -286,9 +320,9 @@ def _list_for_named_policy(
     policy: ModelPolicy, manifest: Manifest, allowance: Allowance
 ) -> tuple[CostModel, CostModel]:
     """The cost models of all allowed decisions, and of those in the action set."""
-    return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(
-        policy.bundle.manifest.cost_model, manifest, allowance
-    )
+    all_decisions = _keep_allowed(policy.cost_model, manifest, allowance)
+    action_set = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
+    return all_decisions, action_set
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
@@ -297,8 +331,9 @@ def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowanc
     A network scores each candidate, so it can choose among those that remain.
     """
     levels = tuple(allowance.classify(manifest, decision) for decision in cost_model.decisions)
-    if not any(levels):
+    if not any(levels):  # every decision is exact
         return cost_model
+
     allowed = [
         decision
         for decision, level in zip(cost_model.decisions, levels, strict=True)

@@ -1,8 +1,7 @@
-"""Drift: a policy's predictions are wrong, or the device's state is outside the range of the
-training.
+"""Drift: a policy's predictions are wrong, or the device's state is unlike those in training.
 
 A `DriftWatch` notices drift, and is also the device's fallback: calling it decides a request by the
-queue price. That rule minimises a request's predicted cost plus a price for delaying later
+queue price. That heuristic minimises a request's predicted cost plus a price for delaying later
 requests. The cost model has the expected times and bytes of each decision.
 
 A RunningPolicy (device_policy.py) has one DriftWatch. `read` takes each report of the device, and
@@ -63,25 +62,22 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
 
 MAX_DRIFT = 2.0
-"""Default limit: a part takes this many times as long as expected, or is this many times as fast.
-"""
+"""Default limit: a part is this many times as slow as expected, or this many times as fast."""
 LEAST_SHARE = 0.02
 """Differences of durations below this share of the deadline are within every limit."""
 RETURN_SHARE = 0.7
-"""Drift ends when it is back within this share of the limit, so that the device does not switch
-back and forth.
+"""Drift ends when it is back within this share of the limit.
+
+The margin keeps the device from switching back and forth.
 """
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
-"""A median covers the samples of the last WINDOW_S, but at least MIN_SAMPLES and at most
-MAX_SAMPLES.
-"""
+"""A median covers the last WINDOW_S, but at least MIN_SAMPLES and at most MAX_SAMPLES samples."""
 BATCH_S = 5.0
 """Time that one batch of reports covers."""
 FOLLOW_S = 2.0
 """Time that a node has to report a new speed, for a cost model that follows it."""
 PROBE_S = 2.0
-"""During drift, an unused tier that has drifted, or was never measured, gets a request this often.
-"""
+"""During drift, an unused tier that has drifted or was never measured is probed this often."""
 FIRST_RISK_S, LAST_RISK_S = 5.0, 60.0
 """Pause between probes of a drifted tier that may miss their deadline.
 
@@ -221,18 +217,16 @@ class DriftWatch:
 
         A tier that is away keeps its last speed.
         """
+        if self.given.speeds is None:
+            return
         for node in nodes:
-            if self.given.speeds is not None and self._followed.get(node.tier) != (
-                node.speeds,
-                node.cores,
-            ):
-                self._followed[node.tier] = node.speeds, node.cores
+            reported = (node.speeds, node.cores)
+            if self._followed.get(node.tier) != reported:
+                self._followed[node.tier] = reported
                 self._refit(nodes)
 
     def adjust(self, rates: EscalationRates) -> None:
-        """Update the cost model to what the device has measured on the traffic of the next
-        request's tenant.
-        """
+        """Update the cost model to the escalation rates measured for the next request's tenant."""
         if rates == self._rates:
             return
         self._rates = rates
@@ -277,14 +271,23 @@ class DriftWatch:
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Add a device's report to the batch, and check the batch for drift if that is due."""
         self.follow(report.nodes)
-        # An origin has the observation with which a request was decided.
-        origins = report.origins_by_id
         self._now_s = at_s
         is_link_slow = self._is_link_slow(report, at_s)
         for origin in report.origins:
             if origin.observation.model == self.cost_model.model:
                 self._arrived_at_s.append(at_s - origin.age_s)
 
+        self._add_to_batch(report, is_link_slow=is_link_slow)
+        if at_s >= self._check_at_s:
+            self._check_batch(report, at_s)
+
+    def _add_to_batch(self, report: DeviceReport, *, is_link_slow: bool) -> None:
+        """Add the ended requests that can be compared with their predictions.
+
+        A miss that the links do not explain makes the next check due at once.
+        """
+        # An origin has the observation with which a request was decided.
+        origins = report.origins_by_id
         for index, ended in enumerate(report.ended):
             is_unexplained_miss = ended.status in ("late", "deadline") and not is_link_slow
             if (
@@ -298,9 +301,6 @@ class DriftWatch:
                 self._batch[key] = origins[ended.request_id].observation, ended
                 if ended.status != "ok":
                     self._check_at_s = -math.inf
-
-        if at_s >= self._check_at_s:
-            self._check_batch(report, at_s)
 
     def _check_batch(self, report: DeviceReport, at_s: float) -> None:
         """Update the drift from the batch's requests, and from the links in its last report."""
@@ -372,13 +372,13 @@ class DriftWatch:
             )
 
     def _is_off(self, part: Part, times: Times) -> bool:
-        """A part is beyond the limit if the ratio of its times is large, and their difference
-        matters beside the deadline.
+        """Whether a part is beyond the limit.
+
+        The ratio of its times must be large, and their difference must matter beside the deadline.
         """
         share = RETURN_SHARE if part in self.beyond else 1.0
-        is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(
-            self._limit
-        )
+        log_ratio = math.log(times.measured_s / times.expected_s)
+        is_large = abs(log_ratio) > share * math.log(self._limit)
         matters = (
             part == "load"
             or abs(times.measured_s - times.expected_s)
@@ -389,13 +389,13 @@ class DriftWatch:
             and self.cost_model.speeds is not None
             and not self.cost_model.link_ranges
         ):
-            matters = False  # the rule would decide with the same predictions
+            matters = False  # the fallback would decide with the same predictions
         return is_large and matters
 
     def _judge(self, part: Part, times: Times) -> Drift:
         is_beyond = self._is_off(part, times)
         if part in TIERS and self.cost_model.speeds is not None:
-            is_beyond = self._has_lasted(part, is_beyond)
+            is_beyond = self._has_lasted(part, is_beyond=is_beyond)
         if is_beyond != (part in self.beyond):
             details = {"model": self.cost_model.model, "part": part, **times._asdict()}
             if is_beyond:
@@ -411,16 +411,14 @@ class DriftWatch:
             is_beyond_limit=is_beyond,
         )
 
-    def _has_lasted(self, part: Part, is_beyond: bool) -> bool:
-        """Whether a tier is still beyond the limit in requests that came after its node should have
-        reported another speed.
-        """
+    def _has_lasted(self, part: Part, *, is_beyond: bool) -> bool:
+        """Whether a tier is still beyond the limit after its node had time to report its speed."""
         samples = self._samples[part]
         samples.beyond_since_s = min(samples.beyond_since_s, self._now_s) if is_beyond else math.inf
         return samples.oldest_at_s - samples.beyond_since_s >= FOLLOW_S
 
     def _update_heuristic_speeds(self) -> None:
-        """Give the rule the measured speeds during drift.
+        """Give the queue price the measured speeds during drift.
 
         That takes milliseconds, so changes of less than a fifth do not count.
         """
@@ -471,9 +469,8 @@ class DriftWatch:
             # of its decisions is safe.
             fits &= tier not in self.beyond or self._has_answered.get(tier, True)
         if fits.any():
-            return self.cost_model.decisions[
-                int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())
-            ]
+            cheapest = int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())
+            return self.cost_model.decisions[cheapest]
         return None
 
     def _may_risk(self, tier: Tier) -> bool:
@@ -482,9 +479,8 @@ class DriftWatch:
             return False
         # The pause is as long as the drift had lasted at the last probe, so it doubles with each
         # probe.
-        pause_s = min(
-            max(self._used_at_s[tier] - self._began_at_s[tier], FIRST_RISK_S), LAST_RISK_S
-        )
+        lasted_s = self._used_at_s[tier] - self._began_at_s[tier]
+        pause_s = min(max(lasted_s, FIRST_RISK_S), LAST_RISK_S)
         return (
             self._now_s - self._used_at_s[tier] >= pause_s
             or 1 / self._limit < self._samples[tier].last_ratio < self._limit
@@ -514,10 +510,9 @@ def _estimate_round_trip_s(link: LinkView, num_bytes: float) -> float:
 
 
 def _find_typical_bytes(sizes: tuple[float, ...]) -> float:
-    """The median payload, but near the size of a probe, because an idle link is measured with
-    probes.
+    """The median payload, but kept near the size of a probe.
+
+    The reason is that an idle link is measured with probes.
     """
-    return min(
-        max(statistics.median([size for size in sizes if size] or [0.0]), PROBE_BYTES),
-        4 * PROBE_BYTES,
-    )
+    median_bytes = statistics.median([size for size in sizes if size] or [0.0])
+    return min(max(median_bytes, PROBE_BYTES), 4 * PROBE_BYTES)

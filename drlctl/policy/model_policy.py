@@ -3,9 +3,9 @@
 It is only data: the code or the pickle of a named policy never travels.
 
 A release brings models and their policies to the nodes of a site. A bundle is a trained network
-with the cost model of its candidate decisions, the action set. A named policy is a rule, class or
-agent that decides in place of that network, and a release has only its name. `pack_policy` turns a
-policy into files for a release, and `open_policy` reads them back.
+with the cost model of its candidate decisions, the action set. A named policy is a heuristic, class
+or agent that decides in place of that network, and a release has only its name. `pack_policy` turns
+a policy into files for a release, and `open_policy` reads them back.
 
 An upgrade rewrites no release. If this version cannot run a released network, each process puts the
 pretrained one in its place when it opens the policy. So older machines can keep the same release.
@@ -42,20 +42,19 @@ Waiting does not help then.
 
 
 class ModelPolicy(NamedTuple):
-    """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's
-    network.
-    """
+    """A bundle, and optionally a heuristic, class or agent that decides in place of its network."""
 
     bundle: Bundle
     """Its cost model is the action set, with which the fallback decides too."""
     policy_spec: str = ""
-    """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py).
+    """The name of the heuristic, class or agent (`identify_code`, runtime/config/factories.py).
 
     It is empty if the bundle's network chooses.
     """
     all_decisions: CostModel | None = None
-    """With a named policy: the cost model of all allowed decisions, because it may choose outside
-    of the action set.
+    """With a named policy, the cost model of all allowed decisions.
+
+    Such a policy may choose outside of the action set.
     """
     is_substitute: bool = False
     """Whether the pretrained network stands in for one that an older drlctl has trained."""

@@ -1,19 +1,18 @@
-"""Runs a named policy: a policy that decides a device's requests in place of drlctl's own trained
-network.
+"""Runs a named policy, which decides a device's requests in place of drlctl's trained network.
 
 A named policy is one of three things. Its `target` is the text that names it on the command line:
 
-    a rule      a heuristic that comes with drlctl, such as `greedy`
-    a class     the user's Python code: `module:Class` or `FILE.py:Class`
-    an agent    the user's saved Stable-Baselines3 agent: `AGENT.zip`
+    a heuristic    one that comes with drlctl, such as `greedy`
+    a class        the user's Python code: `module:Class` or `FILE.py:Class`
+    an agent       the user's saved Stable-Baselines3 agent: `AGENT.zip`
 
 A release, which brings a policy to the devices, only names a named policy (`identify_code`). The
 device compares that name with those of the classes and agents that its operator has allowed
 (`find_allowed`), and runs its own copy. So nothing that arrives is imported or unpickled.
 
-device_policy.py runs a rule as a `NamedPolicy` in the node's process. It runs a class or an agent
-as a `NamedPolicyProcess`, whose child process has the `NamedPolicy`. So the user's code can neither
-stall nor end the node, which also stays free of torch.
+device_policy.py runs a heuristic as a `NamedPolicy` in the node's process. It runs a class or an
+agent as a `NamedPolicyProcess`, whose child process has the `NamedPolicy`. So the user's code can
+neither stall nor end the node, which also stays free of torch.
 
 A named policy gets two cost models, which are tables of each decision's times, bytes and errors.
 `decisions` has all allowed decisions, and `action_set` has the at most 64 that are the actions of a
@@ -82,10 +81,10 @@ def find_allowed(policy_spec: str, allowed: Sequence[str]) -> str:
 
 
 class NamedPolicy:
-    """A rule, class or agent in this process, whose cost models have the speeds of the nodes.
+    """A heuristic, class or agent in this process, whose cost models have the speeds of the nodes.
 
     The policy is built anew when a tier reports its first speed. From then on it keeps its state,
-    and sees a change of a speed in the `time_factor` of that node. Only a named rule without a
+    and sees a change of a speed in the `time_factor` of that node. Only a heuristic without a
     state is built anew for each change.
     """
 
@@ -146,18 +145,14 @@ class NamedPolicy:
             return
         action_set = fit_to_speeds(self._action_set, speeds)
 
-        # A rule that has the method `choose` keeps no state between requests.
+        # A heuristic that has the method `choose` keeps no state between requests.
         is_stateless = find_heuristic(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
             self._make(fit_to_speeds(self._decisions, speeds), action_set)
 
         self._speeds = speeds
-        self._factors = [
-            now_s / made_s
-            for now_s, made_s in zip(
-                _sum_times_s(action_set), self._times_when_built_s, strict=True
-            )
-        ]
+        times_s = zip(_sum_times_s(action_set), self._times_when_built_s, strict=True)
+        self._factors = [now_s / built_s for now_s, built_s in times_s]
 
     def _make(self, decisions: CostModel, action_set: CostModel) -> None:
         self._policy = CheckedPolicy(self._target, self._factory, decisions, action_set)
@@ -173,7 +168,7 @@ def _sum_times_s(cost_model: CostModel) -> list[float]:
 
 
 class NamedPolicyProcess:
-    """A Named policy in a child process, which handles one message at a time.
+    """A named policy in a child process, which handles one message at a time.
 
     The child ends with this object, or with this process.
     """
@@ -278,29 +273,27 @@ def _serve(connection: Connection) -> None:
     It answers with plain data or with one of two errors, so that the node imports nothing of the
     named policy.
     """
-    policy_spec = None
+    policy = None
     while True:
         message = connection.recv()
         reply: object = None
         try:
-            if policy_spec is None:
-                policy_spec = NamedPolicy(*message)  # the first message has the arguments
+            if policy is None:
+                policy = NamedPolicy(*message)  # the first message has the arguments
             else:
                 outcomes, observation, speeds = message
-                policy_spec.outcomes += outcomes
-                policy_spec.follow(speeds)
+                policy.outcomes += outcomes
+                policy.follow(speeds)
                 if observation is not None:
-                    reply = msgspec.to_builtins(
-                        policy_spec.decide(observation, speeds),
-                        enc_hook=lambda number: number.item(),
-                    )
+                    decision = policy.decide(observation, speeds)
+                    reply = msgspec.to_builtins(decision, enc_hook=lambda number: number.item())
         except InvalidDecision as exc:
             reply = InvalidDecision(str(exc))
         except Exception as exc:  # noqa: BLE001  # the node reports it
             reply = NoDecision(f"{type(exc).__name__}: {exc}")
 
         connection.send(reply)
-        if policy_spec is None:  # it could not be made
+        if policy is None:  # it could not be made
             return
 
 

@@ -1,5 +1,6 @@
-"""Makes the policies of releases from the pretrained policy, the pretrained agent for models and
-machines that nobody has profiled.
+"""Makes the policies of releases from the pretrained policy.
+
+That policy is for models and machines that nobody has profiled.
 
 `publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy. It calls
 `follow_site_config` to adapt a released policy to a new configuration or version, and
@@ -9,8 +10,8 @@ model's reference times. Each device fits them to the speeds that the nodes repo
 
 A reference profile has those times, which the host that built the model has measured. A bundle is a
 network with the cost model of its candidate decisions, the action set. So this module trains
-nothing: it combines the shipped weights with an action set for the model. A named policy is a rule,
-class or agent that decides in place of the network.
+nothing: it combines the shipped weights with an action set for the model. A named policy is a
+heuristic, class or agent that decides in place of the network.
 """
 
 from __future__ import annotations
@@ -54,9 +55,7 @@ LEARNED_FIELDS = (
     "link_ranges",
     "shortest_gap_s",
 )
-"""The fields of a cost model that a training has tuned, or that say what its networks were trained
-on.
-"""
+"""The fields of a cost model that training has tuned, or that say what it was trained on."""
 
 
 def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = "") -> Profile:
@@ -98,8 +97,9 @@ def pack_pretrained_bundle(
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, policy_spec: str = "") -> ModelPolicy:
-    """The pretrained policy for a reference profile, or a named policy with the pretrained policy's
-    action set and all allowed decisions.
+    """The pretrained policy for a reference profile, or the named policy `policy_spec`.
+
+    A named policy gets the pretrained policy's action set, and all allowed decisions.
     """
     bundle = pack_pretrained_bundle(profile, scenario)
     if not policy_spec:
@@ -240,8 +240,10 @@ def _warn_of_unused_settings(
 
 
 def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
-    """The scenario with the model of a reference profile, and the codecs and confidence-based exits
-    that this profile has measured.
+    """Fit a scenario to a reference profile.
+
+    The result has the profile's model, and the codecs and confidence-based exits that the profile
+    has measured.
     """
     full = profile.variants[profile.full_variant]
     lossy = scenario.lossy

@@ -53,21 +53,29 @@ def make_sim(
 ) -> OffloadEnv:
     """Make `drlctl/OffloadSim-v1`, an environment on the event-driven simulator.
 
-    All environments take these arguments:
+    All environments take these arguments.
 
-    | argument | meaning |
-    |---|---|
-    | `scenario` | the name of a built-in scenario, the path of a TOML file, or a Scenario |
-    | `model` | an ONNX file, hf://OWNER/NAME or a name, instead of the scenario's.  It is profiled once, into the folder `profiles` |
-    | `profile` | the path of a profile, or a Profile.  It determines the model |
-    | `split` | the part of the data set that the inputs are drawn from, "validation" or "test".  Live, the default is "test" |
-    | `decisions` | the actions, in place of the default selection |
-    | `shaping` | whether a request is charged when it is decided (the default), or when it ends |
-    | `expected_error` | whether a wrong prediction counts by its probability (the default), or is compared with its label |
-    | `own_price`, `view` | a custom reward and a custom observation |
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`.
+        profile: The path of a profile, or a `Profile`. It determines the model.
+        model: An ONNX file, `hf://OWNER/NAME` or a name, in place of the scenario's model. It is
+            profiled once, into the folder `profiles`.
+        split: The part of the data set that the inputs are drawn from, "validation" or "test". On
+            live nodes, the default is "test".
+        decisions: The actions, in place of the default action set.
+        **options: The options of `OffloadEnv`:
 
-    Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does
-    not fit.
+            - `shaping`: whether a request is charged when it is decided (the default), or when it
+              ends.
+            - `expected_error`: whether a wrong prediction counts by its probability (the default),
+              or is compared with its label.
+            - `own_price`: a custom reward.
+            - `view`: a custom observation.
+
+    Raises:
+        InvalidConfig: The scenario is invalid.
+        UnknownModel: The model does not exist.
+        InvalidProfile: The profile does not fit the scenario or the model.
     """
     scenario, profile = load_pair(scenario, profile, model)
     return OffloadEnv(
@@ -87,7 +95,7 @@ def make_sim_vec(
 ) -> OffloadVectorEnv:
     """Make the vector form of `drlctl/OffloadSim-v1`.
 
-    Arguments and errors as for `make_sim` and OffloadVectorEnv.
+    Its arguments and errors are those of `make_sim` and `OffloadVectorEnv`.
     """
     return OffloadVectorEnv(*load_pair(scenario, profile, model), num_envs, **options)
 
@@ -97,11 +105,18 @@ def make_task(
 ) -> gymnasium.Env[Any, Any]:
     """Make the environment of a benchmark task, or its twin on live nodes.
 
-    `scenario` replaces the task's own, for example to replay measured traces. The actions and the
-    observation stay the same. Other arguments and errors as for `make_sim` and `make_live`, but
-    `split` is "validation" by default, also live.
-    Raises InvalidInput for `model`, `profile`, `decisions` and `view`, because the task determines
-    those.
+    Args:
+        task_id: The task's id, such as "drlctl/EarlyExit-v0".
+        scenario: Replaces the task's own scenario, for example to replay measured traces. The
+            actions and the observation stay the same.
+        live: Whether to run on live nodes, and not in the simulator.
+        **options: As for `make_sim` and `make_live`. `split` is "validation" by default, also on
+            live nodes.
+
+    Raises:
+        InvalidInput: An option is `model`, `profile`, `decisions` or `view`, which the task
+            determines.
+        DrlctlError: The errors of `make_sim` and `make_live`.
     """
     _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
@@ -112,13 +127,9 @@ def make_task(
         )
 
     make = make_live if live else make_sim
-    env = make(
-        scenario,
-        profile,
-        decisions=decisions,
-        view=get_task(task_id).measurements,
-        **({"split": "validation"} | options),
-    )
+    options = {"split": "validation"} | options
+    view = get_task(task_id).measurements
+    env = make(scenario, profile, decisions=decisions, view=view, **options)
     return env if scenario.job is None else OnlyTau(env)
 
 
@@ -127,7 +138,7 @@ def make_task_vec(
 ) -> VectorEnv[Any, Any, Any]:
     """Make the vector form of a benchmark task.
 
-    Arguments and errors as for `make_task` and OffloadVectorEnv.
+    Its arguments and errors are those of `make_task` and `OffloadVectorEnv`.
     """
     _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
@@ -143,6 +154,7 @@ def make_task_vec(
 
 
 def _refuse_frozen_options(task_id: str, options: dict[str, Any]) -> None:
+    """Raise InvalidInput for an option that would change what the task determines."""
     if frozen := sorted({"model", "profile", "decisions", "view"} & options.keys()):
         scenario = get_task(task_id).scenario
         raise InvalidInput(
@@ -154,23 +166,32 @@ def _refuse_frozen_options(task_id: str, options: dict[str, Any]) -> None:
 def load_task(
     task_id: str, scenario: AnyScenario | None = None
 ) -> tuple[Scenario, Profile, tuple[Decision, ...]]:
-    """A task's scenario, profile and decisions.
+    """Load a task's scenario, profile and decisions.
 
-    Raises InvalidInput if another `scenario` does not allow those.
+    Args:
+        task_id: The task's id.
+        scenario: Replaces the task's own scenario.
+
+    Raises:
+        InvalidInput: `scenario` does not allow the task's decisions, or has other taus.
     """
     task = get_task(task_id)
     scenario, profile = resolve(scenario or task.scenario, None)
+
     allowed = {decision.label(): decision for decision in list_allowed_decisions(profile, scenario)}
     if missing := [label for label in task.decisions if label not in allowed]:
         raise InvalidInput(
             f"scenario {scenario.name!r} does not allow the action {missing[0]!r} of {task_id};"
             f" extend {task.scenario!r}"
         )
-    if (scenario.job.taus if scenario.job else ()) != task.taus:
+
+    taus = scenario.job.taus if scenario.job else ()
+    if taus != task.taus:
         raise InvalidInput(
             f"{task_id} has the taus {list(task.taus)}, but scenario {scenario.name!r} has others;"
             f" extend {task.scenario!r}"
         )
+
     return scenario, profile, tuple(allowed[label] for label in task.decisions)
 
 
@@ -182,21 +203,37 @@ def make_sb3_vec(
     details: bool = False,
     **options: Any,
 ) -> SB3VecEnv:
-    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3
-    and sb3-contrib.
+    """Make simulated environments as a `VecEnv`, for Stable-Baselines3 and sb3-contrib.
 
-    `scenario` may also be the id of a [benchmark task](../train/benchmark.md). Actions and rewards
-    are those of `make_sim_vec`, the rewards times `reward_scale`. Each info has `is_replaced`.
-    `details`: also put these into each info, which takes time:
+    Actions and rewards are those of `make_sim_vec`. Each info has `is_replaced`.
 
-    | info | contents |
-    |---|---|
-    | `outcomes` | a dictionary for each request that ended in this step: `request`, `cost`, `latency_s`, `answered` |
-    | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
-    | `raw` | the next observation in physical units |
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, a `Scenario`, or the id
+            of a [benchmark task](../train/benchmark.md).
+        num_envs: The number of environments.
+        reward_scale: A factor for all rewards.
+        details: Also put these entries into each info, which takes time:
 
-    Other arguments and errors as for `make_sim`. It also raises MissingExtra without the extra
-    `train`.
+            - `outcomes`: a dictionary for each request that ended in this step, with `request`,
+              `cost`, `latency_s` and `answered`.
+            - `reward_terms`: minus the cost of these requests by term, before shaping and
+              `reward_scale`.
+            - `raw`: the next observation in physical units.
+        **options: The other arguments of `make_sim`.
+
+    Returns:
+        The vectorised environment.
+
+    Raises:
+        MissingExtra: The extra `train` is not installed.
+        DrlctlError: The scenario, the model or the profile is invalid, as for `make_sim`.
+
+    Example:
+        >>> from stable_baselines3 import PPO
+        >>> env = drlctl.make_sb3_vec("congested", num_envs=4)
+        >>> agent = PPO("MultiInputPolicy", env, n_steps=16, batch_size=64, n_epochs=1)
+        >>> agent.learn(total_timesteps=64).num_timesteps
+        64
     """
     with needs_extra("train", "an environment of Stable-Baselines3"):
         from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -206,7 +243,9 @@ def make_sb3_vec(
         env = make_task_vec(num_envs, task_id=scenario, autoreset_mode="SameStep", **options)
     else:
         env = make_sim_vec(num_envs, scenario, autoreset_mode="SameStep", **options)
-    return SB3VecEnv(TransformReward(env, lambda rewards: rewards * reward_scale), details=details)
+
+    scaled = TransformReward(env, lambda rewards: rewards * reward_scale)
+    return SB3VecEnv(scaled, details=details)
 
 
 def make_pettingzoo(
@@ -216,11 +255,28 @@ def make_pettingzoo(
     model: str = "",
     **options: Any,
 ) -> FleetEnv:
-    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device
-    (`topology.num_devices`).
+    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device.
 
-    Arguments and errors as for `make_sim`. It also raises MissingExtra without the extra
-    `pettingzoo`.
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`. Its
+            key `topology.num_devices` sets the number of agents.
+        profile: The model's profile, as for `make_sim`.
+        model: A model in place of the scenario's, as for `make_sim`.
+        **options: The other arguments of `make_sim`.
+
+    Returns:
+        An environment with PettingZoo's AEC interface.
+
+    Raises:
+        MissingExtra: The extra `pettingzoo` is not installed.
+        DrlctlError: The scenario, the model or the profile is invalid, as for `make_sim`.
+
+    Example:
+        >>> scenario = drlctl.load_scenario("calm", settings=["topology.num_devices=2"])
+        >>> env = drlctl.make_pettingzoo(scenario)
+        >>> env.reset(seed=0)
+        >>> env.agents
+        ['device', 'device-1']
     """
     with needs_extra("pettingzoo", "a PettingZoo environment"):
         from drlctl.envs.multi_agent import FleetEnv
@@ -239,13 +295,22 @@ def make_live(
 ) -> OffloadEnv:
     """Make `drlctl/OffloadLive-v1`, an environment on real nodes.
 
-    Without `site` it starts their processes, and `close` stops them.
+    Without `site`, it starts the nodes' processes, and `close` stops them. With `site`, it is one
+    more client of a running device, and replays that device's recorded arrivals. Its actions are
+    then the released policy's choices.
 
-    `site`: the folder of a running site on this host, or True for the default one. The environment
-    is then one more client of `device`, and replays that device's recorded arrivals for `model`.
-    The default of both is the first. Actions are the released policy's choices. Other arguments and
-    errors as for `make_live_devices`. With `site` it raises InvalidInput for a model or device that
-    cannot be used.
+    Args:
+        scenario: As for `make_sim`. The default is "congested". Not allowed with `site`.
+        profile: As for `make_sim`. Not allowed with `site`.
+        site: The folder of a running site on this host, or True for the default one.
+        device: The name of one of the site's devices. The default is the first.
+        **options: The other arguments of `make_live_devices`. With `site`, `model` chooses one of
+            the site's models, by default the first.
+
+    Raises:
+        InvalidInput: The arguments exclude each other, or the site's model or device cannot be
+            used.
+        DrlctlError: The errors of `make_live_devices`.
     """
     if not site:
         if device:
@@ -253,6 +318,7 @@ def make_live(
                 "`device` chooses among those of a site; give `site` too, or leave it out"
             )
         return make_live_devices(scenario or "congested", profile, **options)[0]
+
     if scenario or profile or {"split", "decisions"} & options.keys():
         raise InvalidInput(
             "a site has its own configuration and measurements; leave out `scenario`, `profile`,"
@@ -271,22 +337,44 @@ def make_live_devices(
     waits: bool = True,
     **options: Any,
 ) -> list[OffloadEnv]:
-    """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a
-    common edge and cloud.
+    """Make a live environment for each device of a scenario, with a common edge and cloud.
 
-    Step each environment in its own thread. With the same seed for all, they run the episode of the
-    simulators. Closing the first closes them all. Other arguments and errors as for `make_sim`.
-    `waits`: if the agent is too late for the device, the workload waits for it, and
-    `info["waited_s"]` says how long. With False, requests keep arriving, and the device's fallback
-    decides them. In both cases the reward has a penalty, the term `slow_agent`.
+    Step each environment in its own thread. With the same seed for all, they run the same episode
+    as the simulators. Closing the first closes them all.
+
+    Args:
+        scenario: The name of a built-in scenario, the path of a TOML file, or a `Scenario`. Its
+            key `topology.num_devices` sets the number of environments.
+        profile: The model's profile, as for `make_sim`.
+        model: A model in place of the scenario's, as for `make_sim`.
+        split: The part of the data set that the inputs are drawn from, "validation" or "test".
+        decisions: The actions, in place of the default action set.
+        waits: What happens if the agent is too late for the device. With True, the workload waits
+            for it, and `info["waited_s"]` says how long. With False, requests keep arriving, and
+            the device's fallback decides them. In both cases the reward has a penalty, the term
+            `slow_agent`.
+        **options: The other arguments of `make_sim`.
+
+    Returns:
+        The environments, in the order of the devices.
+
+    Raises:
+        DrlctlError: The scenario, the model or the profile is invalid, as for `make_sim`.
+
+    Example:
+        >>> scenario = drlctl.load_scenario("calm", settings=["topology.num_devices=2"])
+        >>> envs = drlctl.make_live_devices(scenario)
+        >>> len(envs)
+        2
+        >>> envs[0].close()
     """
     scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_action_set_costs(scenario, profile, "validation", decisions)
+
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
-        return [
-            OffloadEnv(system, cost_model, **options) for system in (first, *first.other_devices)
-        ]
+        systems = (first, *first.other_devices)
+        return [OffloadEnv(system, cost_model, **options) for system in systems]
     except BaseException:
         first.close()
         raise
@@ -300,34 +388,27 @@ def _attach_to_site(
     waits: bool = True,
     **options: Any,
 ) -> OffloadEnv:
-    measured = fit_site_scenario(
-        find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True
-    )
+    """Make the environment of `make_live` for a device of a running site."""
+    folder = find_site_dir() if site is True else Path(site)
+    measured = fit_site_scenario(folder, resolve_model(model), only_connected=True)
+
     names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
-
     index = names.index(device) if device else 0
+
     # The environment sends the model's examples, and not an application's inputs. `live_profile` is
     # the site's profile for those.
-    profiled = ProfiledScenario(measured.pair.scenario, measured.live_profile)
+    pair = ProfiledScenario(measured.pair.scenario, measured.live_profile)
 
-    # Those within the site's limits on privacy and lossy choices.
+    # The actions are the policy's decisions within the site's limits on privacy and lossy choices.
     decisions = measured.keep_allowed(measured.policy.bundle)
-    speeds = read_reported_speeds(
-        ask_status(measured.folder, names[index]).telemetry, profiled.profile.model_version
-    )
-    cost_model = fit_to_speeds(
-        build_cost_model(profiled.profile, profiled.scenario, decisions), speeds
-    )
+    telemetry = ask_status(measured.folder, names[index]).telemetry
+    speeds = read_reported_speeds(telemetry, pair.profile.model_version)
+    cost_model = fit_to_speeds(build_cost_model(pair.profile, pair.scenario, decisions), speeds)
+
     system = SiteDevice(
-        measured.folder,
-        names[index],
-        profiled,
-        measured.model_dir,
-        decisions,
-        index=index,
-        waits=waits,
+        measured.folder, names[index], pair, measured.model_dir, decisions, index=index, waits=waits
     )
     return OffloadEnv(system, cost_model, **options)
 
@@ -342,6 +423,7 @@ def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Profile
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     model = resolve_model(str(model))
+
     if not (profile or scenario.profile):
         name = model or scenario.model
         with contextlib.suppress(InvalidProfile):

@@ -41,12 +41,30 @@ class TaskBaselines(NamedTuple):
 
 
 def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
-    """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md), in the
-    compiled simulator.
+    """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md).
 
-    `act` maps the observations of all episodes, float32 [200, S], to their actions, int [200]. It
-    is called once for each step.
-    Raises InvalidInput for an unknown task, and InvalidDecision for invalid actions.
+    All 200 episodes run side by side in the compiled simulator.
+
+    Args:
+        task_id: The task's id, such as "drlctl/EarlyExit-v0".
+        act: Maps the observations of all episodes, float32 [200, S], to their actions, int [200].
+            It is called once for each step.
+
+    Returns:
+        The score. It has the mean `cost` per request, its `gap_percent` above the reference's
+        cost, and the `episode_costs`.
+
+    Raises:
+        InvalidInput: The task is unknown.
+        InvalidDecision: `act` has returned invalid actions.
+
+    Example:
+        >>> import numpy as np
+        >>> def always_first(observations):
+        ...     return np.zeros(len(observations), int)
+        >>> score = drlctl.score_task("drlctl/EarlyExit-v0", always_first)
+        >>> score.gap_percent > 0  # worse than the reference
+        True
     """
     env = make_task_vec(len(TEST_SEEDS), task_id=task_id, split="test", shaping=False, pool_size=1)
     inner = cast(OffloadVectorEnv, env.unwrapped)
@@ -60,49 +78,50 @@ def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
 
     costs = (_price_initial_loss(inner.cost_model) - returns) / num_requests
     cost = float(costs.mean())
-    return TaskScore(cost, 100 * (cost / get_task(task_id).reference_cost - 1), costs)
+    gap_percent = 100 * (cost / get_task(task_id).reference_cost - 1)
+    return TaskScore(cost, gap_percent, costs)
 
 
 def score_baselines(task_id: str) -> TaskBaselines:
     """Score the baselines with the task's actions.
 
-    The reference is tuned on other episodes, which takes some seconds.
-
-    For requests, it is `queue-price-tuned`. For tau, it is the best of the tuned rules, and greedy
-    keeps the first tau.
+    If the actions decide requests, the reference is `queue-price-tuned`. If they choose tau, it is
+    the best of the tuned heuristics, and greedy keeps the first tau. The reference is tuned on
+    other episodes, which takes some seconds.
     """
     scenario, profile, decisions = load_task(task_id)
     episodes = HeldOut(
         scenario, profile, decisions, len(TEST_SEEDS), split="test", first_seed=TEST_SEEDS[0]
     )
-    known = build_cost_model(profile, scenario, decisions)  # from the validation split
-    greedy = episodes.evaluate_policy(Greedy(known))
+    cost_model = build_cost_model(profile, scenario, decisions)  # from the validation split
+    greedy = episodes.evaluate_policy(Greedy(cost_model))
 
-    if known.job is None:
-        reference = episodes.evaluate_policy(tune_queue_price(scenario, profile, known))
+    if cost_model.job is None:
+        reference = episodes.evaluate_policy(tune_queue_price(scenario, profile, cost_model))
     else:
-        reference = episodes.evaluate_policy(
-            Greedy(known), tau=TauTuner(scenario, profile).tune_best_reactive()
-        )
+        tuned_tau = TauTuner(scenario, profile).tune_best_reactive()
+        reference = episodes.evaluate_policy(Greedy(cost_model), tau=tuned_tau)
 
-    offset = _price_initial_loss(known) / scenario.num_requests
-    constants = [
-        score_task(task_id, partial(_repeat, action))
+    constant_scores = [
+        score_task(task_id, partial(_repeat_action, action))
         for action in range(get_task(task_id).num_actions)
     ]
-    return TaskBaselines(
-        reference + offset, greedy + offset, min(constants, key=attrgetter("cost")).episode_costs
-    )
+    best_constant = min(constant_scores, key=attrgetter("cost"))
+
+    offset = _price_initial_loss(cost_model) / scenario.num_requests
+    return TaskBaselines(reference + offset, greedy + offset, best_constant.episode_costs)
 
 
-def _repeat(action: int, observations: FloatArray) -> Any:
+def _repeat_action(action: int, observations: FloatArray) -> Any:
+    """Take the same action in every episode."""
     return np.full(len(observations), action)
 
 
 def _price_initial_loss(cost_model: CostModel) -> float:
-    """A return has the drop of a job's loss.
+    """The weighted initial loss of the training job, or 0 without a job.
 
-    With this added, a cost has the final loss instead, so that percentages make sense.
+    An episode's return includes the drop of the loss. With this price added, a cost includes the
+    final loss instead, so that percentages make sense.
     """
     if cost_model.job is None:
         return 0.0

@@ -187,6 +187,7 @@ class PolicyStore(Protocol):
         manifest: Manifest,
         max_drift: float,
         allowance: Allowance,
+        *,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
         """Make a released policy ready.

@@ -46,8 +46,9 @@ APPLICATION = "application"
 WARM_UP_S = 0.02
 """A session first computes this long itself, to measure its own speed."""
 QUICK_S = 0.002
-"""During a pause, calls renew that measurement, unless they are so quick that it would slow them
-down.
+"""During a pause, calls renew that measurement, unless they are quicker than this.
+
+Measuring would slow such calls down.
 """
 PATIENCE = 2.0
 """A request is cancelled after this multiple of the local time, plus a second."""
@@ -91,7 +92,7 @@ class Offloader:
         self._source: Path | bytes = Path(path).absolute() if path else session._model_bytes or b""
         self._hash = ""
         self._randomness: Randomness = "none"
-        self._obstacle = self._inspect(session, is_new)
+        self._obstacle = self._inspect(session, is_new=is_new)
         """Why no call is offloaded; empty if they may be."""
         self._label = (
             str(self._source) if path else f"the model in memory {self._hash[-8:]}".strip()
@@ -103,8 +104,9 @@ class Offloader:
         self._total_local_s = 0.0
         self._is_quick = False
         self._verified: set[tuple[str, ...]] = set()
-        """The model versions, tiers, output names and any warm-up input whose results have matched
-        this session's.
+        """The cases in which the site's results have matched this session's.
+
+        Each has the model version, the tiers, the output's name, and any warm-up input.
         """
         self._mismatched_versions: set[str] = set()
 
@@ -114,7 +116,7 @@ class Offloader:
         if not self._obstacle:
             self._adopt(self._look_up())
 
-    def _inspect(self, session: onnxruntime.InferenceSession, is_new: bool) -> str:
+    def _inspect(self, session: onnxruntime.InferenceSession, *, is_new: bool) -> str:
         """Read the model. Returns why it cannot be offloaded, or an empty text."""
         try:
             self._hash = hash_source(self._source)
@@ -280,10 +282,8 @@ class Offloader:
             return None
 
         outcome = response.outcome
-        self._is_current = not outcome.next_version and outcome.next_deadline_s in (
-            0,
-            model.deadline_s,
-        )
+        has_same_slo = outcome.next_deadline_s in (0, model.deadline_s)
+        self._is_current = not outcome.next_version and has_same_slo
         if response.computed_on == "device":  # the same processor cannot have saved time
             local_s = min(local_s, outcome.breakdown.compute_s[0])
         elif model.emulated:  # the application is not slowed down like the emulated device

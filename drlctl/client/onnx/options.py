@@ -1,5 +1,4 @@
-"""Finds the options and process state that make ONNX Runtime compute something else than its file
-says.
+"""Finds the options and process state that make ONNX Runtime's results differ from its file's.
 
 ONNX Runtime cannot be asked whether options hold weights, adapters or custom operators, or whether
 a seed was set. So importing drlctl wraps the functions that set them, only to note their calls.

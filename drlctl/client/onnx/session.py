@@ -36,13 +36,25 @@ _replaced: dict[str, Callable[..., Any]] = {}
 
 # ONNX Runtime has no types.
 class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
-    """`onnxruntime.InferenceSession` with the same arguments and methods, whose calls are offloaded
-    if a site serves the same file.
+    """An `onnxruntime.InferenceSession` whose calls are offloaded if a site serves the same file.
 
-    Responses are exact, and the first is verified against the session's own result. A call runs in
-    this process if the site is missing, fails or saves no time, or if options could change its
-    result. The log says once why. `computed_on` says where the latest call ran: `application`, or
-    tiers such as `edge`.
+    It has the same arguments and methods. Responses are exact, and the first is verified against
+    the session's own result. A call runs in this process if the site is missing, fails or saves no
+    time, or if options could change its result. The log gives each reason once.
+
+    Args:
+        *args: The arguments of `onnxruntime.InferenceSession`, beginning with the model.
+        **kwargs: Its keyword arguments.
+
+    Attributes:
+        computed_on: Where the latest call ran: `application`, or tiers such as `edge`.
+
+    Example:
+        >>> import numpy as np
+        >>> session = drlctl.InferenceSession("classifier.onnx")
+        >>> outputs = session.run(None, {"image": np.zeros((1, 3, 32, 32), np.float32)})
+        >>> session.computed_on  # the first call always runs in this process
+        'application'
     """
 
     computed_on = APPLICATION
@@ -59,11 +71,30 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
         input_feed: Mapping[str, Any],
         run_options: Any = None,
     ) -> Any:
-        """Compute the named outputs, or all. Only ONNX Runtime's own errors are raised."""
+        """Compute the model's outputs, on the site or in this process.
+
+        It raises only ONNX Runtime's own errors.
+
+        Args:
+            output_names: The outputs to compute, or None for all.
+            input_feed: The inputs by name.
+            run_options: An `onnxruntime.RunOptions`, or None.
+
+        Returns:
+            A list of the outputs.
+
+        Example:
+            >>> import numpy as np
+            >>> session = drlctl.InferenceSession("classifier.onnx")
+            >>> (scores,) = session.run(["scores"], {"image": np.zeros((1, 3, 32, 32), np.float32)})
+            >>> scores.shape
+            (1, 3)
+        """
         compute = partial(_get_plain("run"), self, output_names, input_feed, run_options)
         offloader = _find_offloader(self)
         if offloader is None:
             return compute()
+
         outputs, self.computed_on = offloader.run(
             self, output_names, input_feed, run_options, LocalCall(compute)
         )
@@ -75,15 +106,32 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
         input_dict_ort_values: Mapping[str, Any],
         run_options: Any = None,
     ) -> Any:
-        """Like `run`, with OrtValues as inputs and outputs."""
+        """Like `run`, with OrtValues as inputs and outputs.
+
+        Args:
+            output_names: The outputs to compute, or None for all.
+            input_dict_ort_values: The inputs by name.
+            run_options: An `onnxruntime.RunOptions`, or None.
+
+        Returns:
+            A list with an OrtValue for each output.
+
+        Example:
+            >>> import numpy as np
+            >>> from onnxruntime import OrtValue
+            >>> session = drlctl.InferenceSession("classifier.onnx")
+            >>> image = OrtValue.ortvalue_from_numpy(np.zeros((1, 3, 32, 32), np.float32))
+            >>> (scores,) = session.run_with_ort_values(None, {"image": image})
+            >>> scores.shape()
+            [1, 3]
+        """
         offloader = _find_offloader(self)
-        if offloader is None or not all(
-            _NUMERIC_TENSOR.fullmatch(each.type) for each in self._outputs_meta
-        ):
+        if offloader is None or not _has_only_numeric_outputs(self):
             _stay_local(self, offloader, "it asks for OrtValues that NumPy cannot fill")
             return _get_plain("run_with_ort_values")(
                 self, output_names, input_dict_ort_values, run_options
             )
+
         outputs = InferenceSession.run(self, output_names, input_dict_ort_values, run_options)
         return list(map(copy_to_ort_value, outputs))
 
@@ -97,9 +145,27 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
     ) -> None:
         """Like `run`, in another thread.
 
-        `callback` gets the outputs, `user_data`, and the text of an error.
+        Args:
+            output_names: The outputs to compute, or None for all.
+            input_feed: The inputs by name.
+            callback: Gets the outputs, `user_data`, and the text of an error. That text is empty
+                if the call has succeeded.
+            user_data: Any value, which is passed on to `callback`.
+            run_options: An `onnxruntime.RunOptions`, or None.
+
+        Example:
+            >>> import queue
+            >>> import numpy as np
+            >>> def report(outputs, results, error):
+            ...     results.put(error or outputs[0].shape)
+            >>> session = drlctl.InferenceSession("classifier.onnx")
+            >>> feed = {"image": np.zeros((1, 3, 32, 32), np.float32)}
+            >>> results = queue.Queue()
+            >>> session.run_async(None, feed, report, results)
+            >>> results.get()
+            (1, 3)
         """
-        _find_offloader(self)
+        _find_offloader(self)  # here, because the other thread cannot see who the caller is
         self._validate_input(list(input_feed))
         feed = dict(input_feed)
 
@@ -116,22 +182,50 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]
         running.add_done_callback(Future.result)  # this logs an error of the callback
 
     def run_with_iobinding(self, *args: Any, **kwargs: Any) -> Any:
-        """Compute in this process, because a binding refers to its memory."""
-        _stay_local(self, _find_offloader(self), "it uses an I/O binding; `run` would be offloaded")
+        """Compute in this process, because a binding refers to its memory.
+
+        Args:
+            *args: The arguments of ONNX Runtime's method.
+            **kwargs: Its keyword arguments.
+
+        Example:
+            >>> import numpy as np
+            >>> session = drlctl.InferenceSession("classifier.onnx")
+            >>> image = np.zeros((1, 3, 32, 32), np.float32)
+            >>> binding = session.io_binding()
+            >>> binding.bind_cpu_input("image", image)
+            >>> binding.bind_output("scores")
+            >>> session.run_with_iobinding(binding)
+            >>> session.computed_on
+            'application'
+        """
+        offloader = _find_offloader(self)
+        _stay_local(self, offloader, "it uses an I/O binding; `run` would be offloaded")
         return _get_plain("run_with_iobinding")(self, *args, **kwargs)
 
     def run_with_ortvaluevector(self, *args: Any, **kwargs: Any) -> Any:
-        """Compute in this process, because the vectors refer to its memory."""
-        _stay_local(
-            self, _find_offloader(self), "it uses OrtValueVectors; `run` would be offloaded"
-        )
+        """Compute in this process, because the vectors refer to its memory.
+
+        Args:
+            *args: The arguments of ONNX Runtime's method.
+            **kwargs: Its keyword arguments.
+        """
+        offloader = _find_offloader(self)
+        _stay_local(self, offloader, "it uses OrtValueVectors; `run` would be offloaded")
         return _get_plain("run_with_ortvaluevector")(self, *args, **kwargs)
 
 
 def patch_onnxruntime() -> None:
     """Make every ONNX Runtime session of this process behave like a `drlctl.InferenceSession`.
 
-    This is for libraries that create their sessions internally. They may have done so already.
+    This is for libraries that create their sessions internally. It also reaches the sessions that
+    already exist.
+
+    Example:
+        >>> import onnxruntime
+        >>> drlctl.patch_onnxruntime()
+        >>> onnxruntime.InferenceSession("classifier.onnx").computed_on
+        'application'
     """
     for name in _PATCHED_METHODS:
         _replaced.setdefault(name, getattr(_PlainSession, name))
@@ -140,13 +234,21 @@ def patch_onnxruntime() -> None:
 
 
 def _get_plain(name: str) -> Any:
-    return _replaced.get(name) or getattr(_PlainSession, name)
+    """ONNX Runtime's own method of this name, whether or not its class is patched."""
+    if name in _replaced:
+        return _replaced[name]
+    return getattr(_PlainSession, name)
+
+
+def _has_only_numeric_outputs(session: InferenceSession) -> bool:
+    return all(_NUMERIC_TENSOR.fullmatch(output.type) for output in session._outputs_meta)
 
 
 def _find_offloader(session: InferenceSession, *, is_new: bool = False) -> Offloader | None:
     """The offloader of a session, which its first method call adds.
 
-    The result is None for drlctl's own sessions.
+    The result is None for the sessions of drlctl itself and of ONNX Runtime's quantiser. They are
+    recognised by the module that has called the method, so only a method may call this function.
     """
     if _OFFLOADER not in session.__dict__:
         caller = sys._getframe(2).f_globals.get("__name__", "")
@@ -156,6 +258,7 @@ def _find_offloader(session: InferenceSession, *, is_new: bool = False) -> Offlo
 
 
 def _stay_local(session: InferenceSession, offloader: Offloader | None, reason: str) -> None:
+    """Note that a call runs in this process, and log the reason once."""
     session.computed_on = APPLICATION
     if offloader is not None:
         offloader.explain(reason)

@@ -55,8 +55,9 @@ def _convert_input(name: str, value: Any, kind: str) -> np.ndarray:
 
 
 def name_warm_up(feed: Mapping[str, np.ndarray]) -> str:
-    """A digit for each input but scalars, if each has only zeros or only ones, as in a warm-up
-    call; else an empty text.
+    """Name the inputs of a warm-up call, in which each input has only zeros or only ones.
+
+    The name has that digit for each input except scalars. It is empty for any other call.
     """
     digits = [
         str(value)
@@ -64,15 +65,12 @@ def name_warm_up(feed: Mapping[str, np.ndarray]) -> str:
         for value in (0, 1)
         if tensor.size > 1 and np.all(tensor == value)
     ]
-    return (
-        "".join(digits) if len(digits) == sum(tensor.size > 1 for tensor in feed.values()) else ""
-    )
+    num_tensors = sum(tensor.size > 1 for tensor in feed.values())
+    return "".join(digits) if len(digits) == num_tensors else ""
 
 
 def convert_output(tensor: np.ndarray, own: TensorType) -> Any:
-    """An output of a response as ONNX Runtime returns it: a writable array, or a list of sorted
-    maps.
-    """
+    """An output as ONNX Runtime returns it: a writable array, or a list of sorted maps."""
     if own.map_keys:
         return [dict(sorted(zip(own.map_keys, row, strict=True))) for row in tensor.tolist()]
     return tensor.astype(object if own.dtype == TEXT else tensor.dtype)

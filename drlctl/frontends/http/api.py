@@ -365,7 +365,7 @@ async def _prepare_in_thread(
     """
     if isinstance(data, np.ndarray) and is_file_array(data, manifest):
         data = data.tobytes()
-    is_drawing = takes_drawing(manifest, None)
+    is_drawing = takes_drawing(manifest, ink=None)
     is_harmless = not isinstance(data, bytes | bytearray) or (
         data.startswith(JPEG_OR_PNG) and not is_drawing
     )

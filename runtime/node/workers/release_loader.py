@@ -510,7 +510,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 with self._optional():
                     files = [fetch_small(session, file, self._store) for file in stored]
                     policies[manifest.model] = self._policies.load(
-                        policy_spec, files, manifest, max_drift, allowance, self.power
+                        policy_spec,
+                        files,
+                        manifest,
+                        max_drift,
+                        allowance,
+                        measured_power=self.power,
                     )
                     break
         return policies
