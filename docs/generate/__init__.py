@@ -1,3 +1,1 @@
-"""The generator of the reference pages: `python -m docs.generate` writes docs/reference/ from the
-code.
-"""
+"""The generator of docs/reference/, which `python -m docs.generate` writes from the code."""

@@ -1,6 +1,4 @@
-"""The reference of the command line: every command with its arguments and options, and the exit
-codes.
-"""
+"""The reference of the command line: every command with its options, and the exit codes."""
 
 from __future__ import annotations
 
@@ -16,8 +14,8 @@ from drlctl.cli import app
 from drlctl.console.exit_codes import EXIT_CODES
 
 INTRODUCTION = """\
-`--help` after any command prints the same text in a terminal. `drlctl --install-completion` makes the shell complete commands and
-options."""
+`--help` after any command prints the same text in a terminal. `drlctl --install-completion`
+makes the shell complete commands and options."""
 
 TYPERS_OWN = ("--help", "--install-completion", "--show-completion")
 
@@ -77,4 +75,6 @@ def _name(names: str) -> str:
     kind = names.partition(options[-1])[2].strip(" <>")
     if kind.startswith("[") and kind.endswith("]"):
         kind = kind[1:-1]
-    return f"{', '.join(options)} {kind if re.search('[|=:]', kind) else 'VALUE' if kind else ''}".strip()
+    if kind and not re.search("[|=:]", kind):
+        kind = "VALUE"
+    return f"{', '.join(options)} {kind}".strip()

@@ -8,11 +8,13 @@ from docs.generate.markdown import page, table
 from drlctl.controller.metrics import REASONS, Metrics
 
 TEXT = """\
-`drlctl serve` exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/watch.md) shows how to
-scrape them, and has example alerts. The process's CPU time, memory and open files are exported as `process_*`."""
+`drlctl serve` exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/watch.md)
+shows how to scrape them, and has example alerts. The process's CPU time, memory and open files
+are exported as `process_*`."""
 
 REASONS_TEXT = """\
-`drlctl_decisions_total` counts what the devices did. `by` is `policy` if the model's policy decided, and else `fallback`."""
+`drlctl_decisions_total` counts what the devices did. `by` is `policy` if the model's policy
+decided, and else `fallback`."""
 
 
 def controller_metrics_page() -> str:

@@ -8,9 +8,10 @@ from drlctl.envs.features.field import Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 
 INTRODUCTION = """\
-The observation of the Gymnasium environments has these features, and so has the input of learned policies. Each feature is divided by
-its unit and clipped to its range. T is the deadline of the workload. The key `mask` is 0 for a decision whose server is
-unreachable, that the owner's rules forbid, or that [a rule of thumb](../train/policy.md#what-it-sees-and-what-it-chooses) removes."""
+The observation of the Gymnasium environments has these features, and so has the input of learned
+policies. Each feature is divided by its unit and clipped to its range. T is the deadline of the
+workload. The key `mask` is 0 for a decision whose server is unreachable, that the owner's rules
+forbid, or that [a rule of thumb](../train/policy.md#what-it-sees-and-what-it-chooses) removes."""
 
 
 def features_page() -> str:

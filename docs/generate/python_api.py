@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 import drlctl
-from docs.generate.markdown import field_docstrings, first_paragraph, page, table
+from docs.generate.docstrings import field_docstrings, has_sections, to_line, to_markdown
+from docs.generate.markdown import page, table
 from drlctl.client.submitter import RequestOptions
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -33,8 +34,12 @@ class Section(NamedTuple):
 
 
 INTRODUCTION = """\
-The names that this page writes as `drlctl.NAME` are the public API. The others are types that you receive, or functions that Gymnasium
-calls. The modules below `drlctl` may change with any version."""
+The names that this page writes as `drlctl.NAME` are the public API. The others are types that
+you receive, or functions that Gymnasium calls. The modules below `drlctl` may change with any
+version.
+
+The examples assume `import drlctl`. Those with a client need a running `drlctl up`, which serves
+a classifier of digits, and `seven.png` from the folder `examples`."""
 
 SECTIONS = (
     Section(
@@ -109,25 +114,18 @@ print(f"cost of the episode: {cost:.1f}")
     Section(
         "Requests",
         """\
-`Client` and `AsyncClient` send images or arrays to a running system, for example that of `drlctl up`:
+`Client` and `AsyncClient` send images or arrays to a running site, such as that of `drlctl up`:
 
 ```python
 import drlctl
 
 with drlctl.Client() as client:
-    print(client.infer("photo.jpg").prediction_type)
+    print(client.infer("photo.jpg").prediction)
 ```
 
 [Python client](../deploy/python-client.md) lists all inputs and errors.""",
         "",
-        (
-            drlctl.Client,
-            drlctl.Client.infer,
-            drlctl.Client.infer_batch,
-            RequestOptions,
-            drlctl.AsyncClient,
-            drlctl.InferenceResponse,
-        ),
+        (drlctl.Client, RequestOptions, drlctl.AsyncClient, drlctl.InferenceResponse),
     ),
     Section(
         "ONNX Runtime",
@@ -158,7 +156,7 @@ import drlctl
 
 
 class First:
-    def __init__(self, decisions: drlctl.CostModel, action set: drlctl.CostModel) -> None:
+    def __init__(self, decisions: drlctl.CostModel, action_set: drlctl.CostModel) -> None:
         self.decision = action_set.decisions[0]
 
     def decide(self, observation: drlctl.Observation) -> drlctl.Decision:
@@ -211,43 +209,63 @@ def python_page() -> str:
 
 
 def _describe(member: type | Callable[..., Any]) -> Iterator[str]:
+    """The parts of the page for a class or a function."""
     name = member.__qualname__
-    name = f"drlctl.{name}" if name.partition(".")[0] in drlctl.__all__ else name
+    if name in drlctl.__all__:
+        name = f"drlctl.{name}"
+
     yield f"### `{name}`"
-    called = vars(member).get("__init__") if isinstance(member, type) else member
-    if (
-        isinstance(called, FunctionType)
-        and inspect.signature(called).parameters
-        and not getattr(member, "_is_protocol", False)
-    ):
-        yield f"```python\n{_signature(called, name)}\n```"
-
-    yield inspect.cleandoc(member.__doc__ or "")
     if isinstance(member, type):
-        inherited = {name for base in member.__mro__[1:] for name in vars(base)}
-        own = [
-            (name, value)
-            for name, value in vars(member).items()
-            if not name.startswith("_") and name not in inherited
-        ]
-        rows = (
-            [(f"`{field}`", meaning) for field, meaning in field_docstrings(member).items()]
-            if issubclass(member, Struct | dict)
-            else []
-        )
-        rows += [
-            (f"`{name}`", first_paragraph(value.__doc__))
-            for name, value in own
-            if isinstance(value, FunctionType | property)
-        ]
-        yield from [table(("member", "meaning"), rows)] if rows else []
+        yield from _describe_class(member, name)
+        return
+
+    if inspect.signature(member).parameters:
+        yield _signature(member, name)
+    yield to_markdown(member.__doc__)
 
 
-def _signature(function: FunctionType, name: str) -> str:
-    """The first lines of the definition as a call: `name(argument: type = default) -> type`."""
+def _describe_class(kind: type, name: str) -> Iterator[str]:
+    """The constructor and docstring of a class, and its members.
+
+    A method whose docstring has sections gets its own heading. The other members share a table.
+    """
+    constructor = vars(kind).get("__init__")
+    is_protocol = getattr(kind, "_is_protocol", False)
+    has_constructor = isinstance(constructor, FunctionType) and not is_protocol
+    if has_constructor:
+        yield _signature(constructor, name)
+    yield to_markdown(kind.__doc__)
+    if has_constructor and has_sections(constructor.__doc__):
+        yield to_markdown(constructor.__doc__)
+
+    public = {key: value for key, value in vars(kind).items() if not key.startswith("_")}
+    detailed = {
+        key: value
+        for key, value in public.items()
+        if isinstance(value, FunctionType) and has_sections(value.__doc__)
+    }
+    inherited = {key for base in kind.__mro__[1:] for key in vars(base)}
+
+    meanings = field_docstrings(kind) if issubclass(kind, Struct | dict) else {}
+    for key, value in public.items():
+        is_listed = key not in inherited and key not in detailed
+        if is_listed and isinstance(value, FunctionType | property):
+            meanings[key] = to_line(value.__doc__)
+    if meanings:
+        yield table(("member", "meaning"), ((f"`{key}`", text) for key, text in meanings.items()))
+
+    for key, method in detailed.items():
+        yield f"#### `{name}.{key}`"
+        yield _signature(method, f"{kind.__name__}.{key}")
+        yield to_markdown(method.__doc__)
+
+
+def _signature(function: Callable[..., Any], name: str) -> str:
+    """A code block with the head of a definition as a call: `name(argument: type) -> type`."""
     source = textwrap.dedent(inspect.getsource(function))
     (definition,) = ast.parse(source).body
-    assert isinstance(definition, ast.FunctionDef)
-    lines = "\n".join(source.splitlines()[definition.lineno - 1 : definition.body[0].lineno - 1])
-    call = re.sub(r"^def \w+\((\s*)(self,?\s*)?", lambda found: f"{name}({found[1]}", lines)
-    return call.removesuffix(":").removesuffix(" -> None")
+    assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef)
+    head = "\n".join(source.splitlines()[definition.lineno - 1 : definition.body[0].lineno - 1])
+
+    call = re.sub(r"def \w+\((\s*)(self,?\s*)?", rf"{name}(\1", head, count=1)
+    return f"```python\n{call.removesuffix(':').removesuffix(' -> None')}\n```"

@@ -19,13 +19,15 @@ from benchmarks.policies.replay.settings import (
     load_replay,
     shipped_replays,
 )
-from docs.generate.markdown import field_docstrings, first_paragraph, page, table
+from docs.generate.docstrings import field_docstrings, to_line
+from docs.generate.markdown import page, table
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
-`python -m benchmarks.policies.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) has an example.
-An unknown key is an error, and the message names the key."""
+`python -m benchmarks.policies.replay FOLDER` reads `replay.toml` in this folder.
+[Replay a paper](../evaluate/replay-a-paper.md) has an example. An unknown key is an error, and
+the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {
     "Top of the file": Replay,
@@ -39,7 +41,8 @@ TABLES: dict[str, type[msgspec.Struct]] = {
 
 COLUMN_NOTE = (
     "Every number in `scenario`, and `deadlines_s`, can be a table with these keys, like"
-    ' `delay_s = { file = "links.csv", column = "ping ms", where = { link = "4g" }, scale = 0.001 }`.'
+    ' `delay_s = { file = "links.csv", column = "ping ms", where = { link = "4g" },'
+    " scale = 0.001 }`."
 )
 
 
@@ -54,7 +57,7 @@ def replay_files_page() -> str:
         ]
         parts += [
             f"## {title}",
-            COLUMN_NOTE if kind is Column else first_paragraph(kind.__doc__),
+            COLUMN_NOTE if kind is Column else to_line(kind.__doc__),
             table(("key", "meaning", "default"), rows),
         ]
 
@@ -74,11 +77,9 @@ def replay_files_page() -> str:
 def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
         return "required"
-    value = (
-        field.default_factory()
-        if field.default is msgspec.NODEFAULT and callable(field.default_factory)
-        else field.default
-    )
+    value = field.default
+    if value is msgspec.NODEFAULT and callable(field.default_factory):
+        value = field.default_factory()
     return f"`{msgspec.json.encode(value).decode()}`" if value else ""
 
 

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import inspect
 
-from docs.generate.markdown import field_docstrings, first_paragraph, page, table
-from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios
+from docs.generate.docstrings import field_docstrings, to_line
+from docs.generate.markdown import page, table
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios
 from drlctl.runtime.config.parsing import format_range
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.inference.providers import PROVIDERS
@@ -19,23 +20,23 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.training.aggregation import AGGREGATORS
 from drlctl.runtime.training.compress import COMPRESSORS
-from drlctl.runtime.transport.codecs import CODECS
 
 INTRODUCTION = f"""\
-A scenario is a TOML file that describes one problem: machines, links, requests, model and cost. Commands accept the path of such a file,
-or the name of a built-in one: {", ".join(f"`{name}`" for name in list_shipped_scenarios())}. Only `name` is required. An unknown key or a
-invalid value is an error that names the key. Relative paths are resolved against the file's folder.
+A scenario is a TOML file that describes one problem: machines, links, requests, model and cost.
+Commands accept the path of such a file, or the name of a built-in one:
+{", ".join(f"`{name}`" for name in list_shipped_scenarios())}.
+Only `name` is required. An unknown key or an invalid value is an error that names the key.
+Relative paths are resolved against the file's folder.
 
 `s` is seconds, `W` watts, `1/s` a rate per second. Costs have no unit."""
 
 NAMES: dict[tuple[type, str], list[str]] = {
     (Scenario, "model"): [*sorted(ZOO), "a model of your own"],
-    (Techniques, "codecs"): sorted(CODECS),
     (TierConfig, "providers"): list(PROVIDERS),
     (FitJob, "aggregator"): sorted(AGGREGATORS),
     (FitJob, "compressor"): sorted(COMPRESSORS),
 }
-"""Allowed values that are in a registry and not in the field's type."""
+"""Allowed values that are in a registry and not in the field's type, by struct and attribute."""
 
 UNITS = {
     "watts_per_byte_per_s": "W per byte/s",
@@ -66,11 +67,9 @@ class Table(NamedTuple):
     def title(self) -> str:
         """Its heading."""
         name = f"`[[{self.path}]]`" if self.in_array else f"`[{self.path}]`"
-        return (
-            name
-            if self.kind.tag is None
-            else f"{name} with `{self.kind.tag_field} = {_toml(self.kind.tag)}`"
-        )
+        if self.kind.tag is None:
+            return name
+        return f"{name} with `{self.kind.tag_field} = {_toml(self.kind.tag)}`"
 
     @property
     def link(self) -> str:
@@ -103,7 +102,7 @@ def scenario_tables() -> dict[type, Table]:
     """Struct -> its table, for every struct in a scenario."""
     found: dict[type, Table] = {}
 
-    def visit(path: str, meaning: str, kind: inspect.StructType, in_array: bool) -> None:
+    def visit(path: str, meaning: str, kind: inspect.StructType, *, in_array: bool) -> None:
         if kind.cls in found:
             found[kind.cls].also.append(path)
             return
@@ -117,7 +116,7 @@ def scenario_tables() -> dict[type, Table]:
                     f"{path}.{field.encode_name}{named}".lstrip("."),
                     meanings.get(field.name, ""),
                     member,
-                    is_item,
+                    in_array=is_item,
                 )
 
     scenario = inspect.type_info(Scenario)
@@ -143,17 +142,18 @@ def keys_of(found: Table) -> Iterator[Key]:
         yield Key(
             name=field.encode_name,
             meaning=meanings.get(field.name, ""),
-            unit=next(
-                (
-                    unit
-                    for end, unit in UNITS.items()
-                    if re.search(f"(^|_){end}$", field.encode_name)
-                ),
-                "",
-            ),
+            unit=_find_unit(field.encode_name),
             default=_default(field),
             allowed=_codes(names) if names else _allowed(field.type),
         )
+
+
+def _find_unit(key: str) -> str:
+    """The unit with which a key ends; empty if it has none."""
+    for end, unit in UNITS.items():
+        if re.search(f"(^|_){end}$", key):
+            return unit
+    return ""
 
 
 def _written(kind: inspect.StructType) -> list[inspect.Field]:
@@ -164,7 +164,7 @@ def _written(kind: inspect.StructType) -> list[inspect.Field]:
 def _section(found: Table) -> list[str]:
     parts = [f"## {found.title}"] if found.path else []
     if found.kind.tag is not None:
-        parts.append(first_paragraph(found.kind.cls.__doc__))
+        parts.append(to_line(found.kind.cls.__doc__))
     elif found.meaning:
         parts.append(found.meaning)
     if found.also:
@@ -216,14 +216,6 @@ def _allowed(kind: inspect.Type) -> str:
             return " or ".join(choices)
         case inspect.StructType():
             return scenario_tables()[kind.cls].link
-        case inspect.LiteralType(values=values):
-            return _codes([_toml(value) for value in values])
-        case inspect.BoolType():
-            return "`true`, `false`"
-        case inspect.IntType():
-            return f"integer {format_range(kind)}".rstrip()
-        case inspect.FloatType():
-            return f"number {format_range(kind)}".rstrip()
         case inspect.VarTupleType(item_type=item):
             return f"array of {_allowed(item)}"
         case inspect.TupleType(item_types=types):
@@ -232,6 +224,20 @@ def _allowed(kind: inspect.Type) -> str:
             return _allowed(value)
         case inspect.DictType():
             return "table"
+    return _allowed_scalar(kind)
+
+
+def _allowed_scalar(kind: inspect.Type) -> str:
+    """The values that a type of single values allows, in words."""
+    match kind:
+        case inspect.LiteralType(values=values):
+            return _codes([_toml(value) for value in values])
+        case inspect.BoolType():
+            return "`true`, `false`"
+        case inspect.IntType():
+            return f"integer {format_range(kind)}".rstrip()
+        case inspect.FloatType():
+            return f"number {format_range(kind)}".rstrip()
         case inspect.StrType():
             return "text"
     raise TypeError(f"no text for the type {kind}: add a case to _allowed")
